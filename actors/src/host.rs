@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt, Shared};
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
 use helixflow_model::{
-    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, ModelId, NodeId, NumericsClass, ReplicaRole,
-    StandbyReport, StopEvidence, WeightsId,
+    AdapterLoad, CacheReport, DataRankReport, DecodeSample, GpuId, LoadReport, ModelId, NodeId,
+    NumericsClass, ReplicaRole, StandbyReport, StopEvidence, WeightsId,
 };
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::{AdapterTrial, StageAdapterRequest};
@@ -130,6 +130,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns whether the shard's engine runs without the disk tier of its deployment.
     fn lacks_disk_tier(&self) -> bool {
         false
+    }
+
+    /// Returns the latest speed of the shard's engine.
+    fn decode_sample(&self) -> Option<DecodeSample> {
+        None
     }
 
     /// Returns its role in a deployment with prefill replicas.

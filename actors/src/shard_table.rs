@@ -114,6 +114,7 @@ impl<R: RunningShard> ShardSlot<R> {
             awaits_member: running.and_then(RunningShard::group).is_some_and(|group| group.is_suspect()),
             changed_settings: running.map(RunningShard::changed_settings).unwrap_or_default(),
             lacks_disk_tier: running.is_some_and(RunningShard::lacks_disk_tier),
+            decode: running.and_then(RunningShard::decode_sample),
             reasoning_efforts: running.and_then(RunningShard::reasoning_efforts),
             role: running.and_then(RunningShard::role),
             adapters: running.and_then(RunningShard::adapters),

@@ -19,6 +19,7 @@ use helixflow_gateway::{
     CorsConfig, DEFAULT_HANDOVER_TIMEOUT_S, DEFAULT_HOLD_TIMEOUT_S, ImagesConfig, ResponsesConfig,
 };
 use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
+use helixflow_policy::replica_checks::DEFAULT_CHECK_INTERVAL_S;
 pub use helixflow_raft::Timings;
 use helixflow_records::RecordsConfig;
 use serde::Deserialize;
@@ -76,6 +77,10 @@ pub struct CoordinatorConfig {
     /// the gateway keeps no conversations, and hands none over.
     #[serde(default = "default_handover_timeout")]
     pub handover_timeout_s: u32,
+    /// Seconds between the quick checks of a replica that serves requests. The other times of these checks are multiples of it. With 0,
+    /// replicas are neither checked nor compared in speed. The leader's value applies.
+    #[serde(default = "default_check_interval")]
+    pub replica_check_interval_s: u32,
     /// Seconds for which running streams may finish after SIGTERM. Those on the built-in engine resume elsewhere at once if their
     /// clients can.
     #[serde(default = "default_drain_timeout")]
@@ -154,6 +159,10 @@ const fn default_reflection() -> bool {
 
 const fn default_handover_timeout() -> u32 {
     DEFAULT_HANDOVER_TIMEOUT_S
+}
+
+const fn default_check_interval() -> u32 {
+    DEFAULT_CHECK_INTERVAL_S
 }
 
 const fn default_hold_timeout() -> u32 {

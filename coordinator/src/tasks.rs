@@ -14,7 +14,7 @@ use helixflow_gateway::quotas::{Quotas, RedisCounters};
 use helixflow_gateway::telemetry::Telemetry;
 use helixflow_gateway::{
     ActiveRequests, Batches, ConsoleRouters, Gateway, GatewayCache, GatewaySetup, RecentConversations,
-    ResponseStore, RoutingView,
+    ResponseStore,
 };
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
@@ -373,7 +373,7 @@ impl Tasks {
         let problems = self.watch_problems(&telemetry, planned.clone(), threads);
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
-        let operations = self.operations_service(gateway.routing(), Arc::clone(&stores.batches));
+        let operations = self.operations_service(&gateway, Arc::clone(&stores.batches));
         let console = self.console(&stores, &auditor, &certificates.address, api.as_ref(), &telemetry);
         let routes = self.add_record_routes(members, &auditor, stores, threads, api.is_some());
         let routes = certificates.add_to(routes, &auditor);
@@ -503,12 +503,13 @@ impl Tasks {
             let thread = runtimes.len() - 1;
             let raft = self.raft.clone();
             let is_leader = Box::new(move || raft.status().role == helixflow_raft::RaftRole::Leader);
+            let check_interval = Duration::from_secs(self.config.replica_check_interval_s.into());
 
             // In a reload, the gateway closes only after the new process has begun this work.
             for work in [
                 gateway.run_batches(thread),
                 gateway.run_handovers(thread),
-                gateway.run_checks(thread, is_leader),
+                gateway.run_checks(thread, check_interval, is_leader),
             ] {
                 let work = self.steps.stop.clone().run_until_cancelled_owned(work);
                 self.running.spawn_on(work.map(|_| Ok(())), last.handle());
@@ -714,7 +715,7 @@ impl Tasks {
             .add_service(cluster)
     }
 
-    fn operations_service(&self, routing: RoutingView, batches: Arc<Batches>) -> operations::Service {
+    fn operations_service(&self, gateway: &Gateway, batches: Arc<Batches>) -> operations::Service {
         let hello = Hello::new(self.config.cluster.clone());
         let weights = operations::WeightsRelay {
             raft: self.raft.clone(),
@@ -733,7 +734,8 @@ impl Tasks {
             LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.steps.stop.clone());
         operations::Service {
             raft: self.raft.clone(),
-            routing,
+            routing: gateway.routing(),
+            checker: gateway.replica_checker(),
             logs,
             diagnostics,
             health: self.health.clone(),

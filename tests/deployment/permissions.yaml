@@ -88,6 +88,7 @@
 /helixflow.v1.NodeDiagnosticsService/KillEngine: [Coordinator]
 /helixflow.v1.OperationsService/AdoptBatchFiles: [Operator]
 /helixflow.v1.OperationsService/CancelAnyBatch: [Operator]
+/helixflow.v1.OperationsService/CheckReplicas: [Operator]
 /helixflow.v1.OperationsService/DescribeHealth: [Coordinator]
 /helixflow.v1.OperationsService/DescribeProcess: [Operator]
 /helixflow.v1.OperationsService/DescribeStorage: [Coordinator]

@@ -200,6 +200,10 @@ verify-vllm: product-tools $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve te
 	$(call CONTRACT,vllm)
 	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
+verify-replica-checks: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
+verify-replica-checks: product-tools $(VLLM)/installed ## Damage the weights of a real vLLM on the CPU, and keep two sound ones under a hostile load for half an hour; ARGS selects a test
+	$(PRODUCT_TESTS) -- vllm_replicas_are_checked::$(ARGS) --ignored --nocapture --test-threads 1
+
 verify-model-test: product-tools ## Run `model test` on each fault of a stand-in and on Granite, and `bench --agents` on a known capacity
 	$(PRODUCT_TESTS) -- a_team_proves_its_model:: --ignored --nocapture --test-threads 1
 

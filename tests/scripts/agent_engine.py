@@ -5,7 +5,8 @@ stay in the cache, and a request waits until there are enough of the others. Tho
 recently used prompt. Blocks are loaded from a tier while other prompts are computed.
 A router may send token ids or messages, whose text costs nothing to tokenize.
 
-Usage: agent_engine.py SETTINGS.json [vLLM's arguments]. Each request is appended to SETTINGS.log.
+Usage: agent_engine.py SETTINGS.json [vLLM's arguments]. Each request is appended to SETTINGS.log,
+except for the leader's quick checks, which get an empty answer.
 While the file SETTINGS.crashes exists, a long prompt that is not cached ends the engine, which adds a line to it.
 """
 
@@ -20,7 +21,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from stand_in_cache import PrefixCache, Publisher, block_keys
+from stand_in_cache import PrefixCache, Publisher, block_keys, is_quick_check
 from stand_in_tiers import Tiers
 
 BLOCK = 64
@@ -68,6 +69,10 @@ class Rank:
     async def generate(self, body: bytes, writer: asyncio.StreamWriter) -> None:
         arrival, request, settings = time.monotonic(), json.loads(body), self.settings
         writer.write(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n")
+        if is_quick_check(request):
+            end = self.event([{"index": 0, "delta": {}, "token_ids": [], "finish_reason": "stop"}])
+            return writer.write(chunk(end) + chunk(b"[DONE]") + b"0\r\n\r\n")
+
         prompt = request.get("prompt") or "".join(message["content"] for message in request["messages"])
         if isinstance(prompt, str) and self.cache.publisher:
             # KV events have token ids.

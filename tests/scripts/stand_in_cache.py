@@ -1,6 +1,7 @@
 """The prefix cache of the stand-in engines, with the KV events of vLLM or SGLang."""
 
 import collections
+import hashlib
 import itertools
 import json
 import socket
@@ -55,6 +56,11 @@ class Publisher:
                 self.socket.sendall(message)
         except OSError:
             self.socket = None
+
+
+def is_quick_check(request: dict[str, Any]) -> bool:
+    """Recognises the leader's checks by the cache salt of their tenant."""
+    return bool(request.get("cache_salt") == hashlib.sha256(b"_nobody").hexdigest()[:32])
 
 
 def block_keys(prompt: Sequence[Any], width: int, salt: str) -> list[int]:

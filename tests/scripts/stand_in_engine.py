@@ -21,6 +21,8 @@ grows. A prompt with the word `fatal` ends the engine after the first token. A p
 two faults: `stall` wedges the engine, and `park` keeps only that request waiting. The fault `hang-at-start` repeats one
 line with a new time. With the file `speculative`, it refuses a logit bias.
 
+The leader's quick checks come at any moment, so they get an empty answer, and neither take an order nor leave a note.
+
 Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a conflict. The faults are `no-sleep` and
 `no-wake`.
 
@@ -58,7 +60,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, NoReturn
 
-from stand_in_cache import PrefixCache, Publisher, block_keys
+from stand_in_cache import PrefixCache, Publisher, block_keys, is_quick_check
 
 
 def flag(name: str, default: str = "") -> str:
@@ -279,6 +281,7 @@ def die(cause: str) -> NoReturn:
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    answers_checks = False
 
     def log_message(self, format: str, *args: Any) -> None:
         """Logs nothing."""
@@ -396,6 +399,9 @@ class Handler(BaseHTTPRequestHandler):
             if message := chat_refusal(request):
                 return self.refuse(message)
             return self.answer(200, {"tokens": [0] * CHAT_TOKENS})
+        if is_quick_check(request) and not self.answers_checks:
+            with self.events():
+                return self.send(json.dumps({"choices": [{"delta": {}, "token_ids": [], "finish_reason": "stop"}]}))
         if self.path == "/v1/chat/completions":
             return self.chat(request)
         if request["model"] in adapters and has_fault("forget-adapters"):

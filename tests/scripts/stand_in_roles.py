@@ -65,6 +65,9 @@ def take(name: str, request: dict[str, Any]) -> bool:
 
 
 class RoleHandler(engine.Handler):
+    # A replica that cannot compute prompts needs the ticket of a prefill replica for a check too.
+    answers_checks = IS_SGLANG
+
     def complete(self, request: dict[str, Any]) -> None:
         if "--disaggregation-mode" in FLAGS and "bootstrap_room" not in request:
             return self.answer(400, {"message": "the request has no bootstrap room"})

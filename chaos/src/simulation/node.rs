@@ -19,6 +19,7 @@ use helixflow_model::{
 };
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::{Hello, HelloLayer};
+use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::inspection_service_server::{InspectionService, InspectionServiceServer};
@@ -27,7 +28,7 @@ use helixflow_proto::v1::{
     ChoiceEnd, FindEngineRequest, FoundEngine, GenerateResponse, InspectModelRequest, InspectedModel,
     ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest,
     ShardTranscribeRequest, ShardTranscribeResponse, StreamEnd, StreamStart, TokenChunk, TokenizeResponse,
-    UpdateHandoverRequest, UpdateHandoverResponse, Usage,
+    ToolCallStart, UpdateHandoverRequest, UpdateHandoverResponse, Usage,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -394,6 +395,19 @@ impl Shard {
     }
 }
 
+/// Returns an answer that passes each quick check. A check is neither a tenant's request nor load.
+fn answer_to_checks() -> GenerateResponse {
+    let call = ToolCallStart { name: "get_weather".to_owned(), ..ToolCallStart::default() };
+    let kinds = [
+        Kind::Text("Paris".to_owned()),
+        Kind::Call(call),
+        Kind::Arguments(r#"{"city": "Paris"}"#.to_owned()),
+    ];
+
+    let chunk = TokenChunk { deltas: kinds.map(Into::into).into(), ..TokenChunk::default() };
+    GenerateResponse { event: Some(Event::Chunk(chunk)) }
+}
+
 /// Lets admins apply deployments whose models they have inspected themselves.
 struct Inspection;
 
@@ -436,6 +450,10 @@ impl ShardService for Service {
         let shard = find_generating_shard(&self.shards.borrow(), &request, |_| None)?;
         if shard.health.is_broken() {
             return Err(status(Reason::NoReplica, "the engine does not answer"));
+        }
+
+        if request.is_check {
+            return Ok(Response::new(stream::iter([Ok(answer_to_checks())]).boxed()));
         }
 
         shard.requests.send_replace(());

@@ -81,6 +81,7 @@ operator:
   - /helixflow.v1.ModelService/*
   - /helixflow.v1.OperationsService/AdoptBatchFiles
   - /helixflow.v1.OperationsService/CancelAnyBatch
+  - /helixflow.v1.OperationsService/CheckReplicas
   - /helixflow.v1.OperationsService/DescribeProcess
   - /helixflow.v1.OperationsService/FetchWeights
   - /helixflow.v1.OperationsService/KillEngine

@@ -7,7 +7,7 @@
 //! api          gRPC, the Open Inference Protocol, and OpenAI's and Anthropic's HTTP interfaces
 //! batches      files of requests, and the jobs that run them
 //! inference    the request core: the operations that all APIs share
-//! checks       the quick checks by which a rollout judges a version
+//! checks       the quick checks by which versions and replicas are judged
 //! handover     warms up other replicas with the conversations of one that stops
 //! streams      relays tokens, and continues a stream on another replica
 //! dispatch     picks a replica and calls it, with retries and hedged requests
@@ -83,6 +83,7 @@ use api::open_inference::OpenInference;
 use api::operations::operation;
 use batches::line::Execute;
 use batches::runner::Runner;
+use checks::CheckOrders;
 use dispatch::Dispatch;
 use dispatch::crash_memory::CrashMemory;
 use handover::Handovers;
@@ -104,6 +105,7 @@ pub use api::grpc::server::WINDOW;
 pub use api::http::cors::CorsConfig;
 pub use api::http::stored_responses::{ResponseStore, ResponsesConfig};
 pub use batches::{BatchSetup, Batches, DiskObjects, Objects};
+pub use checks::ReplicaChecker;
 pub use dispatch::conversations::{DEFAULT_HANDOVER_TIMEOUT_S, RecentConversations};
 pub use dispatch::crash_memory::Propose;
 pub use dispatch::semantic_cache::GatewayCache;
@@ -170,6 +172,8 @@ pub struct Gateway {
     dispatch: Dispatch,
     health: watch::Sender<health::Statuses>,
     responses: Arc<ResponseFinder>,
+    checker: ReplicaChecker,
+    check_orders: Arc<CheckOrders>,
     setup: GatewaySetup,
 }
 
@@ -213,7 +217,22 @@ impl Gateway {
         let hello = setup.hello.clone();
         let responses =
             ResponseFinder::new(store, Arc::clone(&current), setup.region.clone(), env.clone(), hello);
-        Self { current, dispatch, health, responses: Arc::new(responses), setup }
+
+        let (checker, orders) = ReplicaChecker::new();
+        Self {
+            current,
+            dispatch,
+            health,
+            responses: Arc::new(responses),
+            checker,
+            check_orders: Arc::new(orders),
+            setup,
+        }
+    }
+
+    /// Returns the means to check a model's replicas. It works while [`Self::run_checks`] runs.
+    pub fn replica_checker(&self) -> ReplicaChecker {
+        self.checker.clone()
     }
 
     /// Returns a view of the routing table.
@@ -356,18 +375,22 @@ impl Gateway {
         })
     }
 
-    /// Runs the quick checks of model versions on one thread whenever this coordinator leads, until the process stops.
+    /// Runs the quick checks on one thread, until the process stops: those that admins ask for, and the regular ones whenever this
+    /// coordinator leads. `interval` is the time between those of a busy replica.
     pub fn run_checks(
         &self,
         thread: usize,
+        interval: Duration,
         is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     ) -> BoxFuture<'static, ()> {
         let GatewaySetup { propose, env, stop, .. } = &self.setup;
         let dispatch = self.dispatch.on_thread(thread);
         let stop = stop.clone();
-        let checks = checks::Checks { dispatch, propose: Arc::clone(propose), env: env.clone() };
+        let checks = checks::Checks { dispatch, propose: Arc::clone(propose), env: env.clone(), interval };
+        let orders = Arc::clone(&self.check_orders);
+
         Box::pin(async move {
-            stop.run_until_cancelled(Box::pin(checks.run(is_leader))).await;
+            stop.run_until_cancelled(Box::pin(checks.run(is_leader, &orders))).await;
         })
     }
 

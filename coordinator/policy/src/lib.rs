@@ -5,7 +5,7 @@
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
 //! [`attempts`] decides when a request is given up; [`handover`] records handovers;
-//! [`problems`] lists what an admin should mend;
+//! [`replica_checks`] finds replicas that answer wrongly or slowly; [`problems`] lists what an admin should mend;
 //! [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
@@ -26,6 +26,7 @@ pub mod placement;
 pub mod power;
 pub mod problems;
 pub mod quotas;
+pub mod replica_checks;
 pub mod rollout;
 pub mod routing;
 pub mod state;

@@ -205,6 +205,11 @@ mod tests {
             awaits_member: true,
             changed_settings: vec!["command".to_owned()],
             lacks_disk_tier: true,
+            decode: Some(helixflow_model::DecodeSample {
+                sequences: 256,
+                context_tokens: 4_000_000,
+                token_micros: 100_000,
+            }),
             reasoning_efforts: Some(helixflow_model::RecipeChat::EFFORTS.map(str::to_owned).into()),
             adapter_loads: None,
             data_ranks: Vec::new(),

@@ -1,5 +1,5 @@
 //! `OperationsService`: events, engine logs, diagnostics, test notifications, cached weights, power budgets, batches, blocked requests,
-//! restarts, the removal of nodes and unknown engines, unready models, and this coordinator's health.
+//! restarts, checks of replicas, the removal of nodes and unknown engines, unready models, and this coordinator's health.
 
 mod blocks;
 mod diagnostics;
@@ -11,22 +11,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helixflow_env::WallClock;
-use helixflow_gateway::{Batches, RoutingView};
-use helixflow_model::{NodeId, ReplicaId, UnixMillis};
+use helixflow_gateway::{Batches, ReplicaChecker, RoutingView};
+use helixflow_model::{ModelId, NodeId, ReplicaId, UnixMillis};
 use helixflow_policy::routing::RoutingTable;
 use helixflow_policy::state::{self, Command, RecoveryChange};
 use helixflow_proto::context::CallContext;
-use helixflow_proto::error::{Reason, status};
+use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
-    AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, ClusterEvent,
-    CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest, DescribeProcessRequest,
-    DescribeStorageRequest, KillEngineRequest, KillEngineResponse, LiftBlocksRequest, LiftBlocksResponse,
-    ListBatchesRequest, ListBatchesResponse, ListBlocksRequest, ListBlocksResponse, ListEventsRequest,
-    ListEventsResponse, ListRestartsRequest, ListRestartsResponse, ListUnreadyModelsRequest,
-    ListUnreadyModelsResponse, ProcessDescription, ReadLogsRequest, RemoveNodeRequest, RemoveNodeResponse,
-    RestartModelRequest, RestartModelResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse,
-    StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
+    AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, CheckReplicasRequest,
+    CheckReplicasResponse, ClusterEvent, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest,
+    DescribeProcessRequest, DescribeStorageRequest, KillEngineRequest, KillEngineResponse, LiftBlocksRequest,
+    LiftBlocksResponse, ListBatchesRequest, ListBatchesResponse, ListBlocksRequest, ListBlocksResponse,
+    ListEventsRequest, ListEventsResponse, ListRestartsRequest, ListRestartsResponse,
+    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ProcessDescription, ReadLogsRequest,
+    RemoveNodeRequest, RemoveNodeResponse, RestartModelRequest, RestartModelResponse, SetPowerBudgetsRequest,
+    SetPowerBudgetsResponse, StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
     TestNotificationsResponse, UnreadyModel, WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::{Consistency, Handle};
@@ -44,6 +44,7 @@ use crate::problems::HealthMonitor;
 pub(crate) struct Service {
     pub(crate) raft: Handle,
     pub(crate) routing: RoutingView,
+    pub(crate) checker: ReplicaChecker,
     pub(crate) logs: LogRelay,
     pub(crate) diagnostics: DiagnosticsRelay,
     pub(crate) health: HealthMonitor,
@@ -180,6 +181,16 @@ impl OperationsService for Service {
         let replicas = state.pending_restarts(None).into_iter().map(Into::into).collect();
 
         Ok(Response::new(ListRestartsResponse { replicas }))
+    }
+
+    async fn check_replicas(
+        &self,
+        request: Request<CheckReplicasRequest>,
+    ) -> Result<Response<CheckReplicasResponse>, Status> {
+        let model = ModelId::new(&request.get_ref().model);
+        let model = model.map_err(|error| invalid_argument("model", error.to_string()))?;
+
+        Ok(Response::new(CheckReplicasResponse { checks: self.checker.check(model).await? }))
     }
 
     async fn set_power_budgets(

@@ -173,6 +173,7 @@ impl NodeMonitor {
                 .collect(),
             ..PlacementInputs::default()
         }
+        .without_withdrawn(state)
     }
 }
 

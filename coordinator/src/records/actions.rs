@@ -168,7 +168,8 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 26] = [
+    const NO_ACTIONS: [&str; 27] = [
+        "CheckReplicas",
         "ListRestarts",
         "ListBlocks",
         "ListPeople",

@@ -169,6 +169,7 @@ impl Cluster {
             queue_timeout_s: None,
             hold_timeout_s: 600,
             handover_timeout_s: 300,
+            replica_check_interval_s: 20,
             drain_timeout_s: 60,
             responses: Default::default(),
             issuers: Vec::new(),

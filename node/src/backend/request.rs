@@ -41,10 +41,12 @@ pub(crate) struct BackendRequest {
     pub(crate) priority: Priority,
     /// Whether an engine has crashed while it had this request.
     pub(crate) is_suspect: bool,
+    /// Whether the request is a quick check.
+    pub(crate) is_check: bool,
     /// The data-parallel rank that must compute it; by default the replica picks one.
     pub(crate) rank: Option<usize>,
     pub(crate) cache_hint: CacheHint,
-    /// The number of times that the engine's prefix cache has been abandoned.
+    /// A part of the salt, which changes whenever the engine's prefix cache is abandoned.
     pub(crate) cache_epoch: u64,
     pub(crate) prefill: Option<PrefillPeers>,
     /// The schema that the answers must match.

@@ -1,8 +1,9 @@
-//! Follows the first choice of an answer for its tool calls and its time per token, by which the leader judges a canary.
+//! Follows the first choice of an answer for its tool calls, its time per token and its repetitions. The leader judges a canary by the
+//! first two, and checks a replica whose answers look suspicious.
 
 use std::time::Duration;
 
-use helixflow_model::RequestCounts;
+use helixflow_model::{RepetitionDetector, RequestCounts};
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{ChatDelta, FinishReason};
@@ -19,10 +20,12 @@ pub(super) struct AnswerTally {
     /// The tokens after the first chunk, and the time for which the stream has waited for them.
     tokens: u32,
     waited: Duration,
+    repetition: RepetitionDetector,
 }
 
 impl AnswerTally {
-    /// Records an event that the stream has waited for. Returns the answer's counts at its end.
+    /// Records an event that the stream has waited for. Returns the answer's counts at its end, and a repetition at once, since
+    /// such an answer may go on for minutes.
     pub(super) fn record(&mut self, event: &Event, waited: Duration) -> Option<RequestCounts> {
         self.waited += if self.has_token { waited } else { Duration::ZERO };
         match event {
@@ -30,7 +33,11 @@ impl AnswerTally {
                 self.read(&chunk.deltas);
                 self.tokens += if self.has_token { chunk.token_ids.len() as u32 } else { 0 };
                 self.has_token |= !chunk.token_ids.is_empty();
-                None
+
+                let had_repeated = self.repetition.has_repeated();
+                self.repetition.push(&chunk.token_ids);
+                (self.repetition.has_repeated() && !had_repeated)
+                    .then(|| RequestCounts { repetitive: 1, ..RequestCounts::default() })
             }
             Event::ChoiceEnd(end) if end.choice == 0 => {
                 self.read(&end.deltas);
@@ -98,6 +105,15 @@ mod tests {
                 (expected.0, expected.1, 0)
             );
         }
+    }
+
+    #[test]
+    fn a_repetitive_answer_counts_once_and_before_its_end() {
+        let mut tally = AnswerTally::default();
+        let chunk = Event::Chunk(TokenChunk { token_ids: vec![0; 10], ..Default::default() });
+
+        let counts: Vec<_> = (0..100).filter_map(|_| tally.record(&chunk, Duration::ZERO)).collect();
+        assert_eq!(counts, [RequestCounts { repetitive: 1, ..RequestCounts::default() }]);
     }
 
     #[test]

@@ -98,8 +98,13 @@ pub(crate) async fn serve(
         disk: Arc::clone(&env.disk),
     };
 
-    let shards =
-        ShardGrpcService { shard_table, gpus, weights: Arc::clone(&keeper), random: Arc::clone(&env.random) };
+    let shards = ShardGrpcService {
+        shard_table,
+        gpus,
+        weights: Arc::clone(&keeper),
+        disk: Arc::clone(&inspection.engines.disk),
+        random: Arc::clone(&env.random),
+    };
     let prefill = PrefillServiceServer::new(shards.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let service = ShardServiceServer::new(shards).max_decoding_message_size(MAX_MESSAGE_BYTES);
 

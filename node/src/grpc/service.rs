@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::counted::{Counted, OpenRequest};
+use crate::attached::DiskTier;
 use crate::backend::{CacheHint, PrefillPeers, TicketStream};
 use crate::shard::{
     EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, TranscriptionStream,
@@ -31,6 +32,7 @@ pub(super) struct ShardGrpcService {
     pub(super) shard_table: watch::Receiver<ShardTable<NodeShard>>,
     pub(super) gpus: GpuWatch,
     pub(super) weights: Arc<WeightKeeper>,
+    pub(super) disk: Arc<DiskTier>,
     pub(super) random: Arc<dyn Randomness>,
 }
 
@@ -97,8 +99,11 @@ impl ShardService for ShardGrpcService {
             self.gpus.first_unavailable(gpus)
         })?;
         let shard = shard.engine()?.for_task(ModelTask::Generate)?;
-        let cache_hint = CacheHint::from(&request);
+        if request.convicted_at > 0 {
+            shard.clear_caches(request.convicted_at, &self.disk).await;
+        }
 
+        let cache_hint = CacheHint::from(&request);
         let generated = generated_tokens(&request, &shard.numerics())?;
         let prompt = Prompt::take(&mut request)?;
         let stream_id = StreamId::new(request.stream_id)
@@ -134,6 +139,7 @@ impl ShardService for ShardGrpcService {
             secret_salt: request.cache_salt.try_into().map_or(0, u128::from_le_bytes),
             priority: context.priority,
             is_suspect: request.is_suspect,
+            is_check: request.is_check,
             data_rank: request.data_rank,
             prefixes: request.prefixes.into_iter().map(Into::into).collect(),
             cache_hint,

@@ -1,19 +1,26 @@
-//! Events, engine logs, diagnostics, test notifications, cached weights, power budgets, blocked requests, restarts, forced drains and the removal of nodes.
+//! Events, engine logs, diagnostics, test notifications, cached weights, power budgets, blocked requests, restarts, checks of replicas, forced drains and the removal of nodes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
-    DescribeProcessRequest, Duty, Fence, KillEngineRequest, LiftBlocksRequest, ListBlocksRequest,
-    ListEventsRequest, ListEventsResponse, ListRestartsRequest, LogBatch, NodeWeights, ProcessDescription,
-    ReadLogsRequest, RemoveNodeRequest, RequestBlock, RestartModelRequest, SetPowerBudgetsRequest,
-    SetSchedulingRequest, TestNotificationsRequest, TestNotificationsResponse, WeightsRequest,
+    CheckReplicasRequest, DescribeProcessRequest, Duty, Fence, KillEngineRequest, LiftBlocksRequest,
+    ListBlocksRequest, ListEventsRequest, ListEventsResponse, ListRestartsRequest, LogBatch, NodeWeights,
+    ProcessDescription, ReadLogsRequest, RemoveNodeRequest, ReplicaCheck, RequestBlock, RestartModelRequest,
+    SetPowerBudgetsRequest, SetSchedulingRequest, TestNotificationsRequest, TestNotificationsResponse,
+    WeightsRequest,
 };
+use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::retry::CallKind;
 use crate::{Client, ClientError};
+
+/// The two minutes in which a coordinator ends the checks of replicas, and a margin.
+const CHECKS_TIMEOUT: Duration = Duration::from_secs(135);
 
 impl Client {
     /// Returns the most recent events whose serial number is higher than `after`, the oldest first.
@@ -128,6 +135,16 @@ impl Client {
         let call =
             async |channel, request| OperationsServiceClient::new(channel).list_restarts(request).await;
         Ok(self.call(ListRestartsRequest {}, CallKind::ReadOnly, call).await?.0.replicas)
+    }
+
+    /// Sends the quick checks to each running replica of a model. A busy replica may take two minutes, whatever the client's timeout.
+    pub async fn check_replicas(&self, model: &str) -> Result<Vec<ReplicaCheck>, ClientError> {
+        let context = CallContext { deadline: Some(Instant::now() + CHECKS_TIMEOUT), ..self.context() };
+        let request = CheckReplicasRequest { model: model.to_owned() };
+
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).check_replicas(request).await;
+        Ok(self.call_within(&context, request, CallKind::ReadOnly, call).await?.0.checks)
     }
 
     /// Lifts the blocks with these ids, or all blocks if the list is empty. Returns the lifted blocks.

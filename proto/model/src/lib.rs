@@ -28,6 +28,7 @@ mod priority;
 mod recipe;
 mod recipe_chat;
 mod region_status;
+mod repetition;
 mod report;
 mod requirements;
 mod shape;
@@ -69,9 +70,10 @@ pub use priority::{InvalidPriority, Priority};
 pub use recipe::{Recipe, RecipeSettings, Tuning, VersionRecipe};
 pub use recipe_chat::RecipeChat;
 pub use region_status::RegionStatus;
+pub use repetition::RepetitionDetector;
 pub use report::{
-    CertificateValidity, DataRankReport, EngineCrashes, FailedAttempts, GpuAssessment, GpuReport, NodeReport,
-    ProcessReport, RankReport, RequestCounts, ShardReport,
+    CertificateValidity, DataRankReport, DecodeSample, EngineCrashes, FailedAttempts, GpuAssessment,
+    GpuReport, NodeReport, ProcessReport, RankReport, RequestCounts, ShardReport,
 };
 pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use shape::{ParallelismRequest, ReplicaShape};

@@ -62,6 +62,8 @@ pub struct RequestCounts {
     pub tool_calls: u64,
     /// The answers in `tool_calls` that have a malformed call.
     pub broken_tool_calls: u64,
+    /// The answers that have repeated a few tokens for a long stretch. Each counts as soon as that shows.
+    pub repetitive: u64,
     /// The answers whose time per output token is known.
     pub timed: u64,
     /// The sum of the logarithms of those times in microseconds, each multiplied by [`Self::LOG_SCALE`]. A few stalled answers would
@@ -105,11 +107,23 @@ impl RequestCounts {
             abandoned: with(self.abandoned, other.abandoned),
             tool_calls: with(self.tool_calls, other.tool_calls),
             broken_tool_calls: with(self.broken_tool_calls, other.broken_tool_calls),
+            repetitive: with(self.repetitive, other.repetitive),
             timed: with(self.timed, other.timed),
             log_token_time: with(self.log_token_time, other.log_token_time),
             log_token_time_squares: with(self.log_token_time_squares, other.log_token_time_squares),
         }
     }
+}
+
+/// The speed of an engine over some steps in which it computed no prompt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DecodeSample {
+    /// The mean size of the batch.
+    pub sequences: u32,
+    /// The mean number of tokens that those sequences had together.
+    pub context_tokens: u64,
+    /// The mean time between two tokens of a sequence.
+    pub token_micros: u64,
 }
 
 /// The failures of a shard since it was last ready.
@@ -190,6 +204,9 @@ pub struct ShardReport {
     /// Whether the engine runs without the disk tier of its deployment, because that disk had failed at its start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk_tier: bool,
+    /// The latest speed of an attached engine, which the leader compares with that of the version's other replicas.
+    #[serde(skip)]
+    pub decode: Option<DecodeSample>,
     /// The model's levels of reasoning effort, the lowest first; `None` if the node does not know them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reasoning_efforts: Option<Vec<String>>,

@@ -11,6 +11,8 @@ pub enum StopEvidence {
     Exited,
     /// The engine has failed every probe for its whole stall limit.
     FailedProbes,
+    /// The engine keeps failing a check that its version has passed, also with empty caches.
+    FailedChecks,
     /// One of its GPUs has failed or overheated.
     FailedGpu,
     /// Another replica is ready in its place.
@@ -25,6 +27,7 @@ impl fmt::Display for StopEvidence {
             Self::Order => "an admin's order or policy",
             Self::Exited => "an exited engine",
             Self::FailedProbes => "failed probes",
+            Self::FailedChecks => "failed checks",
             Self::FailedGpu => "a failed GPU",
             Self::ReadySuccessor => "a ready successor",
             Self::AbsentNode => "an absent node",

@@ -74,7 +74,7 @@ const TABLE: [Row; 46] = [
     ]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "SetPowerBudgets", "ListWeights", "FetchWeights", "PruneWeights"]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles", "DescribeProcess", "KillEngine", "TestNotifications"]),
-    row("helixflow.v1.OperationsService", &[Operator], &["StopUnknownEngines", "ListBlocks", "LiftBlocks", "RestartModel", "ListRestarts"]),
+    row("helixflow.v1.OperationsService", &[Operator], &["StopUnknownEngines", "ListBlocks", "LiftBlocks", "RestartModel", "ListRestarts", "CheckReplicas"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage", "DescribeHealth"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use helixflow_model::{
     AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, CertificateValidity, DataRankReport,
-    EngineCrashes, Epoch, Eviction, FailedAttempts, GpuReport, HandoverProgress, KvPeer, LoadReport, ModelId,
-    NodeId, NodeReport, NumericsClass, Permille, ProcessReport, PromptPrefix, RankReport, RecipeChat, Region,
-    ReplicaShape, RequestCounts, ShardPhase, ShardReport, TierReport, UsedPrefix, WeightsId, Zone,
+    DecodeSample, EngineCrashes, Epoch, Eviction, FailedAttempts, GpuReport, HandoverProgress, KvPeer,
+    LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, ProcessReport, PromptPrefix,
+    RankReport, RecipeChat, Region, ReplicaShape, RequestCounts, ShardPhase, ShardReport, TierReport,
+    UsedPrefix, WeightsId, Zone,
 };
 
 use super::InvalidMessage;
@@ -106,6 +107,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             awaits_member: report.awaits_member,
             changed_settings: report.changed_settings,
             lacks_disk_tier: report.lacks_disk_tier,
+            decode: report.decode.map(Into::into),
             reasoning_efforts: report.reasoning_efforts.map(|levels| v1::ReasoningEfforts { levels }),
             adapter_loads: report
                 .adapter_loads
@@ -147,6 +149,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             awaits_member: wire.awaits_member,
             changed_settings: wire.changed_settings,
             lacks_disk_tier: wire.lacks_disk_tier,
+            decode: wire.decode.map(Into::into),
             reasoning_efforts: wire
                 .reasoning_efforts
                 .map(|efforts| RecipeChat::known_efforts(&efforts.levels)),
@@ -306,8 +309,10 @@ convert_structs! {
         queued, active, kv_pages_free, kv_pages_total, prefill_backlog, millitokens_per_second, busy_milli, sequences,
     }
     RequestCounts {
-        succeeded, failed, abandoned, tool_calls, broken_tool_calls, timed, log_token_time, log_token_time_squares,
+        succeeded, failed, abandoned, tool_calls, broken_tool_calls, repetitive, timed, log_token_time,
+        log_token_time_squares,
     }
+    DecodeSample { sequences, context_tokens, token_micros }
     FailedAttempts { count, last_error }
     HandoverProgress { pending, warm, cold, tokens, computed_tokens }
     AdapterFailure { error, is_refusal }
@@ -415,6 +420,7 @@ mod tests {
                 awaits_member: true,
                 changed_settings: vec!["command".to_owned()],
                 lacks_disk_tier: true,
+                decode: Some(DecodeSample { sequences: 3, context_tokens: 4, token_micros: 5 }),
                 reasoning_efforts: Some(vec!["low".to_owned(), "max".to_owned()]),
                 adapter_loads: Some(vec![AdapterLoad {
                     weights: WeightsId(9),

@@ -107,6 +107,9 @@ impl Team {
             folder,
         };
 
+        // The leader would otherwise repair the faults that `model test` is to find.
+        team.groups.cluster.configure_coordinators("replica_check_interval_s = 3600")?;
+
         let planned: Value = serde_json::from_str(&stdout_of(team.apply(
             CONTEXT,
             keys.clone(),
@@ -118,6 +121,11 @@ impl Team {
             .with_context(|| planned.to_string())?;
         fs::write(team.file("kv-tokens"), estimate.to_string())?;
         stdout_of(team.apply(CONTEXT, keys, &["--wait"])?)?;
+
+        let is_checked = |log: String| log.contains("capital of France") && log.contains("weather in Paris");
+        team.groups
+            .cluster
+            .wait_for("the first checks", |_| team.text(&["logs", "m"]).is_ok_and(is_checked))?;
         Ok(team)
     }
 
@@ -146,7 +154,16 @@ impl Team {
             faults.iter().map(|(fault, ..)| *fault).collect::<Vec<_>>().join(" "),
         )?;
 
-        let checks = test_model(&self.groups.cluster, &["m", "--timeout=10"])?;
+        let mut checks = test_model(&self.groups.cluster, &["m", "--timeout=10"])?;
+
+        // The calls that the tool loop cannot parse also fail the check of each replica.
+        let each_replica = checks.remove("tool call, each replica").context("the check of each replica")?;
+        let has_unparsed_calls = faults.iter().any(|(fault, ..)| *fault == "unparsed-calls");
+        assert!(
+            each_replica.starts_with(if has_unparsed_calls { "failed" } else { "passed" }),
+            "{each_replica}"
+        );
+
         let mut expected: Vec<_> = faults.iter().map(|(_, check, _)| *check).collect();
         expected.sort_unstable();
         assert_eq!(
@@ -276,7 +293,7 @@ fn each_disruption_passes_puts_its_settings_back_and_fails_for_its_fault() -> Re
     let before = team.text(&["export"])?;
     let disrupt = |kinds: &str| test_model(cluster, &["m", "--yes", "--timeout=30", kinds]);
     let checks = disrupt("--disrupt")?;
-    assert!(checks.len() == 17 && checks.values().all(|text| text.starts_with("passed")), "{checks:#?}");
+    assert!(checks.len() == 19 && checks.values().all(|text| text.starts_with("passed")), "{checks:#?}");
     assert!(checks["killed engine"].contains("got all") && team.text(&["audit"])?.contains("KillEngine"));
 
     for (fault, kinds, check, finding) in [

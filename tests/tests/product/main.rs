@@ -122,6 +122,8 @@ mod traces_of_a_request_reach_the_collector;
 mod usage_needs_bounded_memory;
 mod vllm_computes_for_nodes;
 mod vllm_is_asked_before_a_download;
+mod vllm_replicas_are_checked;
 mod vllm_runs_on_several_nodes;
 mod vllm_separates_prefill;
 mod weights_enter_a_region_once;
+mod wrong_replicas_are_repaired;

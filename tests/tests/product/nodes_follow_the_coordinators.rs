@@ -77,6 +77,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         queue_timeout_s: None,
         hold_timeout_s: 600,
         handover_timeout_s: 300,
+        replica_check_interval_s: 20,
         drain_timeout_s: 60,
         responses: Default::default(),
         issuers: Vec::new(),

@@ -1,6 +1,7 @@
 //! The requests of the quick checks, and the verdicts on their answers.
 
-use helixflow_policy::state::QuickCheck;
+use helixflow_model::RepetitionDetector;
+use helixflow_policy::state::{QuickCheck, Symptom};
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -55,19 +56,29 @@ pub(super) struct CheckAnswer {
     /// The name and the arguments of the latest call.
     call: Option<(String, String)>,
     is_malformed: bool,
+    /// It also follows the reasoning, which would otherwise go on for all permitted tokens.
+    repetition: RepetitionDetector,
 }
 
 impl CheckAnswer {
-    pub(super) const fn new(check: QuickCheck) -> Self {
-        Self { check, text: String::new(), call: None, is_malformed: false }
+    pub(super) fn new(check: QuickCheck) -> Self {
+        Self {
+            check,
+            text: String::new(),
+            call: None,
+            is_malformed: false,
+            repetition: RepetitionDetector::default(),
+        }
     }
 
-    /// Returns the verdict if the rest of the answer cannot change it.
-    pub(super) fn read(&mut self, event: Event) -> Option<Result<(), String>> {
+    pub(super) fn read(&mut self, event: Event) {
         let deltas = match event {
-            Event::Chunk(chunk) => chunk.deltas,
+            Event::Chunk(chunk) => {
+                self.repetition.push(&chunk.token_ids);
+                chunk.deltas
+            }
             Event::ChoiceEnd(end) => end.deltas,
-            Event::Start(_) | Event::End(_) => return None,
+            Event::Start(_) | Event::End(_) => return,
         };
 
         for kind in deltas.into_iter().filter_map(|delta| delta.kind) {
@@ -79,9 +90,17 @@ impl CheckAnswer {
                 Kind::Reasoning(_) => {}
             }
         }
+    }
 
+    /// Whether the rest of the answer cannot change the verdict.
+    pub(super) fn is_decided(&self) -> bool {
         let has_answered = self.check == QuickCheck::Chat && self.verdict().is_ok();
-        (has_answered || self.text.len() > MAX_TEXT_BYTES).then(|| self.verdict())
+        has_answered || self.text.len() > MAX_TEXT_BYTES || self.repetition.has_repeated()
+    }
+
+    /// Returns how a wrong answer is wrong.
+    pub(super) const fn symptom(&self) -> Symptom {
+        if self.repetition.has_repeated() { Symptom::Repetition } else { Symptom::WrongAnswer }
     }
 
     pub(super) fn verdict(&self) -> Result<(), String> {
@@ -112,8 +131,22 @@ mod tests {
     fn judge(check: QuickCheck, kinds: Vec<Kind>) -> String {
         let mut answer = CheckAnswer::new(check);
         let chunk = |kind: Kind| Event::Chunk(TokenChunk { deltas: vec![kind.into()], ..Default::default() });
-        let early = kinds.into_iter().find_map(|kind| answer.read(chunk(kind)));
-        early.unwrap_or_else(|| answer.verdict()).err().unwrap_or_default()
+        for kind in kinds {
+            if !answer.is_decided() {
+                answer.read(chunk(kind));
+            }
+        }
+        answer.verdict().err().unwrap_or_default()
+    }
+
+    #[test]
+    fn reasoning_that_repeats_one_token_fails_at_once() {
+        let mut answer = CheckAnswer::new(QuickCheck::Chat);
+        let deltas = vec![Kind::Reasoning("!".repeat(40)).into()];
+        answer.read(Event::Chunk(TokenChunk { token_ids: vec![0; 40], deltas, ..Default::default() }));
+
+        assert!(answer.is_decided() && answer.verdict().is_err());
+        assert_eq!(answer.symptom(), Symptom::Repetition);
     }
 
     #[test]

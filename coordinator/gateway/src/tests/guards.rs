@@ -65,7 +65,7 @@ const TABLE: [(&str, Kind, &[&str]); 35] = [
     ("/helixflow.v1.BatchService/", Kind::Managed, &["GetBatch", "CancelBatch", "ReadFile"]),
     ("/helixflow.v1.BatchService/", Kind::Listing, &["ListBatches"]),
     ("/helixflow.v1.BatchService/", Kind::Collection, &["CreateBatch"]),
-    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles", "StopUnknownEngines", "ListBlocks", "LiftBlocks", "RestartModel", "ListRestarts", "DescribeHealth", "TestNotifications"]),
+    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles", "StopUnknownEngines", "ListBlocks", "LiftBlocks", "RestartModel", "ListRestarts", "CheckReplicas", "DescribeHealth", "TestNotifications"]),
     ("GET ", Kind::CatalogView, &["/v1/models"]),
     ("GET ", Kind::Catalog, &["/v1/models/{id}", "/v1/codex/models"]),
     ("/helixflow.v1.InferenceService/", Kind::Work, &["Generate", "Chat", "Resume", "Tokenize", "CountTokens", "Embed", "Rerank"]),

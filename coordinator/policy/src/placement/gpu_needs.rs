@@ -1,12 +1,12 @@
 //! The number of GPUs, and the share of each, that a shard needs on a node.
 
 use helixflow_model::{
-    Bytes, EngineGpus, EngineProfile, GpuScaling, GpuUse, ModelSource, ModelSpec, NodeInventory, Permille,
-    WeightFormat,
+    Bytes, EngineGpus, EngineProfile, GpuScaling, GpuUse, ModelSource, ModelSpec, NodeId, NodeInventory,
+    Permille, WeightFormat,
 };
 
 use super::{UnfitReason, sizing::SizedReplica};
-use crate::state::{GpuClaim, GpuSet, VersionSettings};
+use crate::state::{ClusterState, GpuClaim, GpuSet, Replica, VersionSettings};
 
 /// The part of a GPU's memory that the weights and the KV cache of a model without a sizing may fill, in thousandths.
 pub(super) const USABLE: u128 = 900;
@@ -291,4 +291,12 @@ pub(super) fn weight_format(spec: &ModelSpec, settings: &VersionSettings) -> Wei
     };
     let is_unlisted = spec.files.is_empty() && spec.sources.iter().any(is_folder);
     if spec.has_safetensors() || is_unlisted { WeightFormat::Safetensors } else { WeightFormat::Gguf }
+}
+
+/// Whether a node computes its shard of a replica on an attached engine, and not on the built-in one.
+pub(crate) fn is_on_attached_engine(state: &ClusterState, replica: &Replica, node: NodeId) -> bool {
+    let Some((pool, node)) = state.pool(&replica.model).zip(state.nodes().get(&node)) else { return false };
+
+    let format = weight_format(pool.spec, state.version_settings(pool.key));
+    node.inventory.engine(pool.spec, format).is_some()
 }

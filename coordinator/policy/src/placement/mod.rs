@@ -42,6 +42,7 @@ pub use context_fit::{NoContextFits, longest_context, memory_estimates};
 pub(crate) use context_fit::{gpu_memory_limit, longest_context_within, placeable_replicas};
 pub use drain::MAX_REPLACEMENTS;
 pub use failures::{FailureLog, ShardFailure};
+pub(crate) use gpu_needs::is_on_attached_engine;
 pub use losses::LossLog;
 pub(crate) use parallel_sizes::choose_parallelism;
 pub use plan::{BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason};

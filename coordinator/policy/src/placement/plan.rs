@@ -65,6 +65,13 @@ impl PlacementInputs {
         replica.shards.iter().all(|shard| self.live.contains(&shard.node))
     }
 
+    /// Lets the replicas that are out of the routing for failed checks count as starting, so that no other replica stops in reliance on them.
+    #[must_use]
+    pub fn without_withdrawn(mut self, state: &crate::state::ClusterState) -> Self {
+        self.ready.retain(|(fence, _)| !state.is_withdrawn(*fence));
+        self
+    }
+
     /// Whether all shards of a replica are ready, according to current reports.
     pub fn is_serving(&self, id: ReplicaId, replica: &Replica) -> bool {
         let fence = Fence { replica: id, generation: replica.generation };

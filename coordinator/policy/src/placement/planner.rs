@@ -10,7 +10,7 @@
 //! 4. **Preempt** (`preemption`). Had it not fitted, `coder` could have displaced a model of a lower priority.
 //! 5. **Replace replicas on draining GPUs** (`drain`). There are none.
 //! 6. **Make room** (`room`). Had `coder` still lacked a replica, smaller replicas could have moved out of its way.
-//! 7. **Restart** (`restarts`). No admin has ordered that.
+//! 7. **Restart** (`restarts`). No replica fails its checks, and no admin has ordered a restart.
 //!
 //! The plan has two moves: remove a replica of `embed`, and move one of `coder`. The planner changes no state. It books each move in its
 //! own copy of the free capacity, so that every step sees the cluster as it will be after the moves so far.
@@ -115,6 +115,7 @@ impl<'a> Planner<'a> {
         // Only now is it known which replicas stay where they are.
         for demand in &demands {
             self.restart_groups(demand);
+            self.restart_convicted(demand);
             self.restart_on_order(demand);
         }
 

@@ -1,4 +1,5 @@
-//! The planner's last step: restarts the replicas that an admin has named, as far as their pools can spare them.
+//! The planner's last step: restarts the replicas that keep failing their checks, and those that an admin has named as far as their
+//! pools can spare them.
 //!
 //! A restart keeps the replica's place, where its weights are, and needs no free GPU. The next one waits until enough replicas are ready again.
 
@@ -6,9 +7,22 @@ use helixflow_model::{Fence, ReplicaId};
 
 use super::demand::Demand;
 use super::planner::Planner;
-use crate::state::{MAX_MOVES, Move, MoveReason, Replica};
+use crate::state::{MAX_MOVES, Move, MoveReason, Remedy, Replica};
 
 impl<'a> Planner<'a> {
+    /// Such a replica is out of the routing already, so neither a limit nor a rollout holds its restart back.
+    pub(super) fn restart_convicted(&mut self, demand: &Demand<'a>) {
+        for (id, replica) in demand.replicas() {
+            let fence = Fence { replica: id, generation: replica.generation };
+            let remedy = self.state.current_conviction(fence).map(|conviction| conviction.remedy);
+
+            if remedy == Some(Remedy::Restart) && self.stays(id, replica) && self.moves.len() < MAX_MOVES {
+                let shards = replica.shards.clone();
+                self.moves.push(Move::MoveReplica { fence, shards, reason: MoveReason::FailedChecks });
+            }
+        }
+    }
+
     pub(super) fn restart_on_order(&mut self, demand: &Demand<'a>) {
         let failed = demand.unhealthy.iter().map(|(id, (replica, _))| (*id, *replica));
         let mut ordered: Vec<(ReplicaId, &Replica)> = demand.replicas().chain(failed).collect();

@@ -14,7 +14,7 @@ use std::time::Duration;
 use helixflow_model::{Fence, NodeId, RegionStatus, ReplicaId};
 
 use super::demand::Demand;
-use super::gpu_needs::weight_format;
+use super::gpu_needs::is_on_attached_engine;
 use super::planner::Planner;
 use super::{PlacementInputs, ShortfallReason};
 use crate::state::{ClusterState, MAX_MOVES, Move, MoveReason, Replica};
@@ -67,14 +67,10 @@ pub(super) fn is_declared_lost(state: &ClusterState, node: NodeId) -> bool {
 
 /// Returns the silence after which a replica's replacement may displace others. The built-in engine starts in seconds, and gets none.
 fn wait_for_return(state: &ClusterState, replica: &Replica, node: NodeId) -> Duration {
-    let Some((pool, node)) = state.pool(&replica.model).zip(state.nodes().get(&node)) else {
+    let Some(pool) = state.pool(&replica.model).filter(|_| is_on_attached_engine(state, replica, node))
+    else {
         return Duration::ZERO;
     };
-
-    let format = weight_format(pool.spec, state.version_settings(pool.key));
-    if node.inventory.engine(pool.spec, format).is_none() {
-        return Duration::ZERO;
-    }
 
     let start_time = state.problem_log().start_time(&pool.version.id);
     start_time.unwrap_or_default().max(MIN_WAIT_FOR_RETURN)

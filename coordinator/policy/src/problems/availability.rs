@@ -217,6 +217,8 @@ impl Model<'_> {
     fn reason_to_keep_out(&self, replica: &ReplicaView<'_>) -> Option<String> {
         match &replica.condition {
             Condition::KeptOut(reason) => Some(reason.clone()),
+            // A slow replica is a problem of its own.
+            Condition::Reserve if self.inputs.state.slowdown(replica.fence).is_some() => None,
             Condition::Reserve if self.view.has(&Condition::Serving) => {
                 Some("one of its GPUs is too hot, or is being taken out of service".to_owned())
             }

@@ -22,6 +22,15 @@ pub enum ProblemKind {
     /// lacks a prefill replica. This is notified after five minutes. Next step: `helixflow status` shows the state of the node and of
     /// each GPU.
     ReplicaNotRouted,
+    /// A replica keeps failing a quick check that its version has passed before. It leaves the routing, its caches are cleared, and then it
+    /// is restarted. It stays in the routing if a restart has not helped, or if several replicas fail alike. Next step:
+    /// `helixflow model test MODEL` shows what each replica answers. If only this one fails, drain its node and check the GPUs. If all do, try
+    /// `helixflow model restart MODEL --clear-cache`.
+    ReplicaFailsChecks,
+    /// A replica takes at least four times as long for a token as the others of its version, at a like batch size and context. Its
+    /// conversations move, and it gets only the requests that the others cannot take. Next step: look for a throttled GPU or another
+    /// process on its node. `helixflow model restart MODEL replica-7` gives it a new engine.
+    ReplicaSlow,
     /// The last start of a model has failed, and it has no replica now. Next step: correct what the error names, and apply the
     /// deployment again.
     StartFailed,

@@ -15,6 +15,7 @@
 //! nodes          rules for nodes and regions
 //! availability   rules for outages and stalls
 //! deployments    rules for recorded failures
+//! verdicts       rules for wrong or slow replicas
 //! caches         rules for KV caches
 //! settings       advice on changed settings
 //! ```
@@ -34,6 +35,7 @@ mod problem;
 mod recovery;
 mod replicas;
 mod settings;
+mod verdicts;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -59,6 +61,7 @@ pub fn find_problems(inputs: &ProblemInputs<'_>, history: &FleetHistory) -> Vec<
         nodes::problems(inputs),
         availability::problems(inputs, history),
         deployments::problems(inputs),
+        verdicts::problems(inputs),
         caches::problems(inputs),
         settings::problems(inputs),
     ]

@@ -15,7 +15,7 @@ use crate::state::{ClusterState, Deployment, MoveReason, Replica};
 pub(super) enum Condition {
     /// It takes requests.
     Serving,
-    /// It takes requests only if no other replica can, because a GPU is hot or is being taken out.
+    /// It takes requests only if no other replica can, because it is slow, or a GPU is hot or is being taken out.
     Reserve,
     /// It starts for the first time, and for no fault.
     Starting,
@@ -205,6 +205,10 @@ fn condition(
         return start_condition(inputs.state, history, fence, replica);
     }
 
+    if inputs.state.is_withdrawn(fence) {
+        return Condition::Broken(format!("{id} has failed its checks"));
+    }
+
     if reported().any(|(_, shard)| shard.awaits_member) {
         return Condition::Broken(format!("{id} waits for a member of its group that is silent or frozen"));
     }
@@ -229,7 +233,10 @@ fn start_condition(
 
     let follows_fault = match replica.reason {
         MoveReason::GpusDrain { node } => !is_drained(state, node),
-        MoveReason::NodeLost { .. } | MoveReason::ReplicaFailed { .. } | MoveReason::GroupRestarted => true,
+        MoveReason::NodeLost { .. }
+        | MoveReason::ReplicaFailed { .. }
+        | MoveReason::GroupRestarted
+        | MoveReason::FailedChecks => true,
         _ => false,
     };
 

@@ -25,6 +25,8 @@ const MAX_AGE_OF_LOST: Duration = Duration::from_secs(3);
 /// The availability of a replica.
 pub(super) enum ReplicaAvailability<'a> {
     Ready(Ready<'a>),
+    /// It runs, but has failed its checks.
+    Withdrawn(Ready<'a>),
     Loading,
     Draining,
     /// One of its GPUs is quarantined. It gets no requests, even if no other replica can answer.

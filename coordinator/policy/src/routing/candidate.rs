@@ -13,7 +13,7 @@ pub enum PriorityTier {
     /// No restriction.
     #[default]
     Open,
-    /// One of its GPUs is draining.
+    /// One of its GPUs is draining, or it is far slower than the version's other replicas.
     Spare,
     /// One of its GPUs has reached its temperature limit. Any other replica is preferred, but a request without an
     /// alternative is slow here instead of refused: the hardware protects itself, and a GPU that stays at its limit

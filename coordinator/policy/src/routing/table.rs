@@ -34,6 +34,9 @@ use super::{
 };
 use crate::state::{ClusterState, ModelKey, Traffic};
 
+/// The failure of a replica that is out of the routing for failed checks, as clients learn of it.
+const FAILED_CHECKS: &str = "its replica gives wrong answers, and is being repaired: retry later";
+
 /// The replicas that can answer for each model; immutable once built.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutingTable {
@@ -80,6 +83,8 @@ pub(super) struct Version {
     pub(super) ready: Vec<Candidate>,
     /// The replicas that await the handover of their conversations. Some of them may also be ready.
     pub(super) leaving: Vec<Candidate>,
+    /// The replicas that have failed their checks. They get only further checks.
+    withdrawn: Vec<Candidate>,
     pub(super) stage: VersionStage,
     /// The index of each ready one, by its id.
     indexes: Vec<(DataRank, usize)>,
@@ -118,6 +123,13 @@ impl RoutingTable {
             let availability = match availability(state, reports, *id, replica) {
                 ReplicaAvailability::Ready(_) if state.is_scaling_away(&replica.model.id, *id) => {
                     ReplicaAvailability::Draining
+                }
+                ReplicaAvailability::Ready(ready) if state.is_withdrawn(ready.replica.fence) => {
+                    ReplicaAvailability::Withdrawn(ready)
+                }
+                ReplicaAvailability::Ready(mut ready) if state.slowdown(ready.replica.fence).is_some() => {
+                    ready.tier = ready.tier.max(PriorityTier::Spare);
+                    ReplicaAvailability::Ready(ready)
                 }
                 other => other,
             };
@@ -237,9 +249,14 @@ impl RoutingTable {
         self.models.values().flatten().flat_map(|version| &version.ready)
     }
 
-    /// Every rank that may be called: the ready ones, and then those that await a handover.
+    /// Every rank that gets checks: the ready ones, and then those that are out of the routing for failed checks.
+    pub fn checkable(&self) -> impl Iterator<Item = &Candidate> {
+        self.candidates().chain(self.models.values().flatten().flat_map(|version| &version.withdrawn))
+    }
+
+    /// Every rank that may be called: those that get checks, and then those that await a handover.
     pub fn callable(&self) -> impl Iterator<Item = &Candidate> {
-        self.candidates().chain(self.models.values().flatten().flat_map(|version| &version.leaving))
+        self.checkable().chain(self.models.values().flatten().flat_map(|version| &version.leaving))
     }
 
     /// Returns a rank of a pool, if it is ready.
@@ -315,6 +332,7 @@ struct Draft<'a> {
     stage: VersionStage,
     ready: Vec<Ready<'a>>,
     stopping: Vec<Ready<'a>>,
+    withdrawn: Vec<Ready<'a>>,
     loading: usize,
     draining: usize,
     quarantined: usize,
@@ -343,6 +361,10 @@ impl<'a> Draft<'a> {
                 self.failed += 1;
                 self.failure = Some(why);
             }
+            ReplicaAvailability::Withdrawn(ready) => {
+                self.withdrawn.push(ready);
+                self.add(ReplicaAvailability::Failed(FAILED_CHECKS));
+            }
             ReplicaAvailability::Unavailable => {}
         }
     }
@@ -354,6 +376,7 @@ impl<'a> Draft<'a> {
             stage,
             mut ready,
             stopping,
+            withdrawn,
             loading,
             draining,
             quarantined,
@@ -395,6 +418,7 @@ impl<'a> Draft<'a> {
             traffic,
             ready: candidates,
             leaving,
+            withdrawn: estimate(&withdrawn, own, |_| DrainState::Terminating),
             stage,
             replicas: ready.len(),
             indexes,

@@ -81,6 +81,7 @@ impl Command {
             | Self::BlockRequest { .. }
             | Self::RecordAdapter { .. }
             | Self::RecordFinding { .. }
+            | Self::RecordVerdict { .. }
             | Self::RecordHandover { .. }
             | Self::RecordProblems { .. }
             | Self::SetCacheSecret { .. }

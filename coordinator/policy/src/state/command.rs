@@ -274,6 +274,13 @@ pub enum Command {
         /// `None` withdraws the orders.
         options: Option<super::RestartOptions>,
     },
+    /// Records what the checks of one replica, or its speed, have shown.
+    RecordVerdict {
+        /// The replica, at the generation that was observed.
+        fence: Fence,
+        /// The verdict.
+        verdict: super::ReplicaVerdict,
+    },
     /// Admits blocked requests again, on all versions.
     LiftBlocks {
         /// The hashes of the requests.
@@ -486,7 +493,11 @@ impl fmt::Display for Move {
                 write!(f, "remove {}", fence.replica)?;
                 reason
             }
-            Self::MoveReplica { fence, shards, reason: reason @ MoveReason::Restarted { .. } } => {
+            Self::MoveReplica {
+                fence,
+                shards,
+                reason: reason @ (MoveReason::Restarted { .. } | MoveReason::FailedChecks),
+            } => {
                 write!(f, "start {} again on ", fence.replica)?;
                 write_nodes(f, shards)?;
                 reason
@@ -601,6 +612,8 @@ pub enum MoveReason {
         /// Whether the replica's cache tiers are emptied.
         clears_cache: bool,
     },
+    /// It fails its checks, also with empty caches, and starts again in its place.
+    FailedChecks,
 }
 
 impl fmt::Display for MoveReason {
@@ -619,6 +632,7 @@ impl fmt::Display for MoveReason {
             }
             Self::Restarted { clears_cache: false } => f.write_str("an admin restarts it"),
             Self::Restarted { clears_cache: true } => f.write_str("an admin restarts it with empty caches"),
+            Self::FailedChecks => f.write_str("it fails its checks, also with empty caches"),
             Self::Adopted => f.write_str("it was running already"),
             Self::NoDecoder => f.write_str("its zone has no decode replica"),
             Self::GroupRestarted => f.write_str("a member has ended, so all start again"),

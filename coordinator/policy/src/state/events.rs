@@ -143,6 +143,9 @@ impl ClusterState {
             Command::SetRestarts { replicas, options } => {
                 self.restart_event(replicas, options.is_some()).into_iter().collect()
             }
+            Command::RecordVerdict { fence, verdict } => {
+                self.verdict_event(*fence, *verdict).into_iter().collect()
+            }
             Command::LiftBlocks { hashes } => self.lift_events(hashes),
             Command::RecordProblems { log } => self.problem_log.events_until(log),
             Command::RecordHeat { changes } => changes
@@ -372,9 +375,11 @@ impl ClusterState {
     fn move_event(&self, step: &Move) -> Option<ClusterEvent> {
         let (kind, fence, targets, reason) = match step {
             Move::PlaceReplica { shards, reason, .. } => ("ReplicaPlaced", None, shards.as_slice(), reason),
-            Move::MoveReplica { fence, reason: reason @ MoveReason::Restarted { .. }, .. } => {
-                ("ReplicaRestarted", Some(fence), &[][..], reason)
-            }
+            Move::MoveReplica {
+                fence,
+                reason: reason @ (MoveReason::Restarted { .. } | MoveReason::FailedChecks),
+                ..
+            } => ("ReplicaRestarted", Some(fence), &[][..], reason),
             Move::MoveReplica { fence, shards, reason } => {
                 ("ReplicaMoved", Some(fence), shards.as_slice(), reason)
             }

@@ -15,6 +15,7 @@ impl ClusterState {
 
         Some(match reason {
             MoveReason::ReplicaFailed { .. } | MoveReason::GroupRestarted => StopEvidence::Exited,
+            MoveReason::FailedChecks => StopEvidence::FailedChecks,
 
             MoveReason::Replaced { .. } => StopEvidence::ReadySuccessor,
             MoveReason::GpusDrain { .. } | MoveReason::GpusShared { .. } | MoveReason::MakesRoom { .. }

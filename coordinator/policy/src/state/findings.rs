@@ -23,7 +23,8 @@ pub enum QuickCheck {
 }
 
 impl QuickCheck {
-    const ALL: [Self; 2] = [Self::Chat, Self::ToolCall];
+    /// All checks.
+    pub const ALL: [Self; 2] = [Self::Chat, Self::ToolCall];
 }
 
 impl fmt::Display for QuickCheck {

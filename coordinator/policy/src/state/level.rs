@@ -46,7 +46,7 @@ const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
 /// The level of release 0.1.6: recipes say how their models read chats, the state has a log of problems, stops name their evidence,
 /// decisions name their term, the clock can be set back, a restored cluster adopts engines, blocks cover conversations and can be lifted,
-/// and admins restart replicas.
+/// admins restart replicas, and the leader checks each replica.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
@@ -67,7 +67,7 @@ impl Command {
             Self::RecordProblems { .. } | Self::ChangeRecovery { .. } | Self::LiftBlocks { .. } => {
                 RELEASE_0_1_6
             }
-            Self::SetRestarts { .. } => RELEASE_0_1_6,
+            Self::SetRestarts { .. } | Self::RecordVerdict { .. } => RELEASE_0_1_6,
             Self::Decision { command, .. } => command.level().max(RELEASE_0_1_6),
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
@@ -131,7 +131,9 @@ impl Command {
 fn level_of_plan(moves: &[Move]) -> FeatureLevel {
     let level_of_move = |step: &Move| match step {
         Move::RemoveReplica { reason: MoveReason::Replaced { .. }, .. }
-        | Move::MoveReplica { reason: MoveReason::Restarted { .. }, .. } => RELEASE_0_1_6,
+        | Move::MoveReplica { reason: MoveReason::Restarted { .. } | MoveReason::FailedChecks, .. } => {
+            RELEASE_0_1_6
+        }
         _ if yields_to_prefill(step) => RELEASE_0_1_5,
         _ if restarts_group_or_makes_room(step) => RELEASE_0_1_4,
         _ if is_yield(step) => AUTOSCALING,
@@ -273,6 +275,11 @@ impl ClusterState {
 
     /// Whether every coordinator can store the conversation of a blocked request.
     pub fn blocks_conversations(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator can store verdicts on replicas.
+    pub(crate) fn stores_verdicts(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_6
     }
 

@@ -47,6 +47,7 @@ mod stream_keys;
 mod tenants;
 mod trust;
 mod unknown_replicas;
+mod verdicts;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -113,6 +114,8 @@ use tenants::KeyTable;
 pub use tenants::{Key, KeyDigest, NOBODY, Tenant};
 pub use trust::{Authority, ClusterTrust, JoinToken, PrivateKey};
 pub use unknown_replicas::{UnknownReplica, UnknownShard};
+use verdicts::Verdicts;
+pub use verdicts::{CheckFailure, Conviction, Remedy, ReplicaVerdict, RestartObstacle, Symptom};
 
 /// An ordered map whose copies share their common entries, serialized like a `BTreeMap`.
 ///
@@ -234,6 +237,8 @@ pub struct ClusterState {
     recovery: Option<Arc<RecoveryRecord>>,
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     restarts: SharedMap<ReplicaId, RestartOrder>,
+    #[serde(default, skip_serializing_if = "Verdicts::is_empty")]
+    verdicts: Verdicts,
 }
 
 impl ClusterState {
@@ -281,6 +286,7 @@ impl ClusterState {
             self.resize_pools();
             self.record_disk_tiers();
             self.forget_ended_restarts();
+            self.forget_ended_verdicts();
         }
 
         if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
@@ -358,6 +364,7 @@ impl ClusterState {
                 Ok(self.block_request(request.map(|boxed| *boxed), now))
             }
             Command::SetRestarts { replicas, options } => Ok(self.set_restarts(&replicas, options)),
+            Command::RecordVerdict { fence, verdict } => self.record_verdict(fence, verdict),
             Command::LiftBlocks { hashes } => Ok(self.lift_blocks(&hashes)),
             Command::ChangePeople { change } => self.change_people(*change),
             Command::ChangeRecovery { change } => self.change_recovery(*change),

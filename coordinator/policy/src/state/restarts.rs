@@ -143,10 +143,14 @@ impl ClusterState {
         self.pending_restart(id).is_some_and(|options| options.clears_cache) || (was_cleared && is_leaving())
     }
 
-    /// Returns a node's replicas whose present generation is an ordered restart, each with whether it clears its cache.
+    /// Returns a node's replicas whose present generation is a restart, each with whether it clears its cache.
     pub fn restarted_on(&self, node: NodeId) -> impl Iterator<Item = (ReplicaId, bool)> {
         self.replicas.iter().filter_map(move |(id, replica)| {
-            let MoveReason::Restarted { clears_cache } = replica.reason else { return None };
+            let clears_cache = match replica.reason {
+                MoveReason::Restarted { clears_cache } => clears_cache,
+                MoveReason::FailedChecks => true,
+                _ => return None,
+            };
             replica.shards.iter().any(|shard| shard.node == node).then_some((*id, clears_cache))
         })
     }

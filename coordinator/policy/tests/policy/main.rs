@@ -43,6 +43,7 @@ mod recovery;
 mod regions;
 mod regressions;
 mod relief;
+mod replica_checks;
 mod replicas_agree;
 mod reporting;
 mod requirements;

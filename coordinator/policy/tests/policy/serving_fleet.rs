@@ -20,7 +20,7 @@ use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
 use helixflow_policy::power::{PoweredNode, supply_limits};
 use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{
-    ClusterState, Command, CommandOutcome, Deployment, DueCheck, ModelKey, QuickCheck,
+    ClusterState, Command, CommandOutcome, Deployment, DueCheck, ModelKey, QuickCheck, Replica,
 };
 
 use crate::deploy::deploy;
@@ -391,7 +391,7 @@ impl Fleet {
 
         let mut reports: BTreeMap<_, _> = self.state.nodes().keys().map(empty).collect();
         for (fence, engine) in &self.engines {
-            let shards = &self.state.replicas()[&fence.replica].shards;
+            let Some(Replica { shards, .. }) = self.state.replicas().get(&fence.replica) else { continue };
             for (rank, shard) in (0..).zip(shards) {
                 let gpus = shard.gpus.set.ids(&self.state.nodes()[&shard.node].inventory).cloned().collect();
                 let place = RankReport {
@@ -465,7 +465,8 @@ impl Fleet {
             failures: self.failures.recent(self.now),
             backing_off: self.failures.backing_off(self.now),
             ..Default::default()
-        };
+        }
+        .without_withdrawn(&self.state);
 
         self.monitor.observe(&self.state, &mut inputs, reports.values(), self.now);
         let planned = plan(&self.state, &inputs);

@@ -408,6 +408,23 @@ fn any_recovery_change() -> impl Strategy<Value = RecoveryChange> {
     ]
 }
 
+fn any_verdict() -> impl Strategy<Value = helixflow_policy::state::ReplicaVerdict> {
+    use helixflow_policy::state::{
+        CheckFailure, QuickCheck, Remedy, ReplicaVerdict, RestartObstacle, Symptom,
+    };
+
+    let failure = CheckFailure { check: QuickCheck::Chat, rank: None, symptom: Symptom::WrongAnswer };
+    prop::sample::select(vec![
+        ReplicaVerdict::Passes(QuickCheck::Chat),
+        ReplicaVerdict::Fails(failure, Remedy::ClearCaches),
+        ReplicaVerdict::Fails(failure, Remedy::Restart),
+        ReplicaVerdict::Fails(failure, Remedy::Report(RestartObstacle::SeveralFail)),
+        ReplicaVerdict::Recovered,
+        ReplicaVerdict::Slow(5),
+        ReplicaVerdict::KeepsPace,
+    ])
+}
+
 pub(crate) fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         2 => any_change_of_trust(),
@@ -415,6 +432,10 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         1 => (0..4_u64, 1..3_u64, prop::option::of(any::<bool>())).prop_map(|(replica, generation, clears_cache)| Command::SetRestarts {
             replicas: [Fence { replica: ReplicaId(replica), generation: Generation(generation) }].into(),
             options: clears_cache.map(|clears_cache| RestartOptions { clears_cache, max_unavailable: Some(1) }),
+        }),
+        3 => (0..4_u64, 1..3_u64, any_verdict()).prop_map(|(replica, generation, verdict)| Command::RecordVerdict {
+            fence: Fence { replica: ReplicaId(replica), generation: Generation(generation) },
+            verdict,
         }),
         1 => any_recovery_change().prop_map(|change| Command::ChangeRecovery { change: Box::new(change) }),
         1 => (0..3_u64, any_setting()).prop_map(|(term, command)| Command::Decision { term, command: Box::new(command) }),

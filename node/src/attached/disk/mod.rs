@@ -45,7 +45,7 @@ const TRASH: &str = "trash";
 const VERSION: &str = "version";
 const WRITE_TEST: &str = "write-test";
 /// A disk that needs longer to store a small file counts as failed. One that is busy with a download may need some seconds.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A monotonic clock that can be compared with the times of files.
 #[derive(Clone, Copy)]
@@ -100,6 +100,14 @@ impl DiskFolder {
     }
 }
 
+/// Runs file operations within a time limit, since a failed disk may hang as well as refuse.
+async fn unless_disk_hangs<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let outcome = timeout(DISK_TIMEOUT, background::run(work)).await.ok().flatten();
+    outcome.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
+}
+
 fn short_hash(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..8])
 }
@@ -149,12 +157,9 @@ impl DiskTier {
         layout: String,
         quota: Bytes,
     ) -> io::Result<Arc<DiskFolder>> {
-        // A failed disk may hang as well as refuse.
         let tier = Arc::clone(self);
-        let opening = background::run(move || tier.open_folder(&pool, &layout, quota));
-        let outcome = timeout(OPEN_TIMEOUT, opening).await.ok().flatten();
+        let folder = unless_disk_hangs(move || tier.open_folder(&pool, &layout, quota)).await;
 
-        let folder = outcome.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
         folder.map_err(|error| {
             io::Error::other(format!("{}: {error}: check the node's kv_cache_dir", self.root.display()))
         })

@@ -39,6 +39,7 @@ pub(super) async fn new_calls(
         names: Arc::new(names),
         traffic,
         crash_watch: Arc::default(),
+        decode_watch: Arc::default(),
         efforts: Arc::default(),
         transfer: None,
         handoff: None,

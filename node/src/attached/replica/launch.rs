@@ -268,6 +268,7 @@ impl AttachedEngines {
 
         let (ready, sleep) = member.record().map(|record| (record.ready, record.sleep)).unwrap_or_default();
         let cache_age = ready.as_ref().filter(|_| sleep.is_none()).map(|ready| ready.cold_at.elapsed());
+        let cache_epoch = ready.as_ref().map_or(0, |ready| ready.cache_epoch);
         let is_asleep = Arc::new(tokio::sync::Mutex::new(sleep.is_some()));
 
         let has_events = !caches.is_empty();
@@ -284,6 +285,10 @@ impl AttachedEngines {
         };
 
         let traffic: Vec<_> = caches.into_iter().map(|cache| self.traffic(start, cache)).collect();
+        for rank in &traffic {
+            rank.advance_cache_epoch(cache_epoch);
+        }
+
         let adapters = start.staging.clone().zip(spec.launch.lora).map(|(folder, limits)| {
             let client = calls.client.clone();
             let base = calls.model.clone();

@@ -135,7 +135,22 @@ impl Member {
 
         self.update_record(|record| {
             let start_time = record.started.elapsed();
-            record.ready.get_or_insert(ReadyRecord { start_time, cold_at: MachineTime::now(), handshake });
+            record.ready.get_or_insert(ReadyRecord {
+                start_time,
+                cold_at: MachineTime::now(),
+                cache_epoch: 0,
+                handshake,
+            });
+        });
+    }
+
+    /// Records that the engine's cache has been abandoned, so that the node's next process does not return to the old blocks.
+    pub(super) fn record_cache_epoch(&self, epoch: u64) {
+        self.update_record(|record| {
+            if let Some(ready) = &mut record.ready {
+                ready.cold_at = MachineTime::now();
+                ready.cache_epoch = epoch;
+            }
         });
     }
 

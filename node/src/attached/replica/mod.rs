@@ -21,7 +21,7 @@ use futures::FutureExt;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::RequestLimits;
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{CacheReport, LoadReport, ModelTask, ReplicaRole, TokenId, Usage};
+use helixflow_model::{CacheReport, DecodeSample, LoadReport, ModelTask, ReplicaRole, TokenId, Usage};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
 use tokio_util::task::AbortOnDropHandle;
@@ -102,6 +102,26 @@ impl AttachedReplica {
         self.engine().efforts.named_levels()
     }
 
+    /// Returns the engine's latest speed.
+    pub(crate) fn decode_sample(&self) -> Option<DecodeSample> {
+        self.engine().decode_watch.latest()
+    }
+
+    /// Keeps further requests from all blocks that the engine has cached, in any tier. Returns `false` if that has been done for this epoch.
+    ///
+    /// A new salt does it, since vLLM has a route to reset its cache only in development mode, and refuses that while requests run.
+    pub(crate) fn abandon_caches(&self, epoch: u64) -> bool {
+        let mut is_new = false;
+        for traffic in self.ranks.traffic() {
+            is_new |= traffic.advance_cache_epoch(epoch);
+        }
+
+        if is_new {
+            self.member.record_cache_epoch(epoch);
+        }
+        is_new
+    }
+
     /// Kills the engine, and returns whether the node has started one.
     pub(crate) fn kill(&self) -> bool {
         self.member.process.as_ref().is_some_and(|process| process.kill())
@@ -171,15 +191,18 @@ impl AttachedReplica {
         self.ranks.choose(named.map(|rank| rank as usize))
     }
 
-    /// Returns the load of a rank, and the engine's part of the report on its cache.
-    pub(crate) fn rank_state(&self, rank: usize) -> (LoadReport, CacheReport) {
+    pub(crate) fn rank_load(&self, rank: usize) -> LoadReport {
+        self.ranks.calls[rank].traffic.load()
+    }
+
+    /// Returns the engine's part of the report on a rank's cache.
+    pub(crate) fn rank_cache(&self, rank: usize) -> CacheReport {
         let Calls { traffic, pull_site, .. } = &self.ranks.calls[rank];
         let losses = traffic.queue.cache.losses();
-        let peer = pull_site.map(|site| site.own);
-        (
-            traffic.load(),
-            CacheReport { losses, peer, can_warm_up: self.can_warm_up, ..CacheReport::default() },
-        )
+
+        // Other engines would ask for the blocks of the first epoch, which are the abandoned ones.
+        let peer = pull_site.filter(|_| traffic.cache_epoch() == 0).map(|site| site.own);
+        CacheReport { losses, peer, can_warm_up: self.can_warm_up, ..CacheReport::default() }
     }
 
     /// Begins to serve as the head of its current group.
@@ -250,7 +273,10 @@ impl Backend for AttachedReplica {
 
     fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
         self.check_request(&request)?;
-        let BackendRequest { tenant, is_suspect, rank, .. } = request;
+        let BackendRequest { is_suspect, rank, .. } = request;
+
+        // A check is admitted as a probe is, so that it takes no client's place, and a full engine still gets it.
+        let tenant = request.tenant.filter(|_| !request.is_check);
         let (calls, open) = self.enter(Caller { tenant, is_suspect, rank }, request.sampling.choices)?;
         let adapter = self.acquire(request.adapter.as_ref())?;
         Ok(spawn(serve(calls, self.context, request, adapter, sink, open)))

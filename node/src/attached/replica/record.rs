@@ -88,6 +88,9 @@ pub(super) struct ReadyRecord {
     pub(super) start_time: Duration,
     /// When the engine's cache was last empty.
     pub(super) cold_at: MachineTime,
+    /// The cache epoch since failed checks have last cleared the cache, or else 0.
+    #[serde(default)]
+    pub(super) cache_epoch: u64,
     /// `None` for a follower.
     pub(super) handshake: Option<Handshake>,
 }

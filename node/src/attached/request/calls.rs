@@ -19,6 +19,7 @@ use crate::attached::dialect::token_names::TokenNames;
 use crate::attached::dialect::transfer::Transfer;
 use crate::attached::error::{EngineError, error_status};
 use crate::attached::traffic::Traffic;
+use crate::attached::traffic::decode_watch::DecodeWatch;
 use crate::backend::BackendRequest;
 
 /// The time in which a dead engine says so: before a probation, and after a failed request.
@@ -36,6 +37,7 @@ pub(crate) struct Calls {
     pub(crate) names: Arc<TokenNames>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) crash_watch: Arc<CrashWatch>,
+    pub(crate) decode_watch: Arc<DecodeWatch>,
     pub(crate) efforts: Arc<EffortMemory>,
     /// Present in a deployment with prefill replicas.
     pub(crate) transfer: Option<Transfer>,

@@ -98,9 +98,14 @@ impl Calls {
             u32::try_from(request.generated.iter().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
         let mut usage = Usage { prompt: chat.estimated_tokens, replayed, ..Usage::default() };
         let mut cached = None;
+        let mut timing = self.decode_watch.begin(chat.estimated_tokens, request.sampling.choices);
 
         while let Some((event, used)) = choices.try_next().await? {
             pending.record_output();
+            if let Event::Chunk(chunk) = &event {
+                timing.record(chunk.token_ids.len().max(1));
+            }
+
             if let Event::ChoiceEnd(_) = event {
                 usage.prompt = if used.prompt == 0 { usage.prompt } else { used.prompt };
                 usage.generated = usage.generated.saturating_add(used.generated);

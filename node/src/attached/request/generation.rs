@@ -30,6 +30,8 @@ impl Calls {
         sink: &mut dyn RequestSink,
         pending: &PendingPrompt<'_>,
     ) -> Result<Option<Usage>, EngineError> {
+        let mut timing = self.decode_watch.begin(request.prompt_tokens(), request.sampling.choices);
+
         let is_new = request.generated.iter().all(Vec::is_empty);
         let alternatives = request.sampling.prompt_logprobs.filter(|_| is_new);
         if let Some(alternatives) = alternatives
@@ -52,6 +54,7 @@ impl Calls {
             let (response, end) = match step? {
                 Step::Token { index, token, logprobs } => {
                     pending.record_output();
+                    timing.record(1);
                     usage.generated += 1;
                     let response = sink.emit(RequestEvent::Token { choice, index, token, logprobs });
                     (response, (response == SinkResponse::Stop).then_some(FinishReason::Stop))

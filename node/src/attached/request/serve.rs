@@ -52,8 +52,9 @@ pub(crate) async fn serve(
     let is_probe = request.tenant.is_none();
     pending.watch(WatchedRequest { priority: request.priority, is_probe, needs_adapter: adapter.is_some() });
 
-    // A request that gets its KV cache from another replica waits for that one, within a limit of its own.
-    let can_be_parked = !is_probe && calls.handoff.is_none() && calls.pull.is_none();
+    // A request that gets its KV cache from another replica waits for that one, within a limit of its own. The error
+    // of a parked check would count against the engine.
+    let can_be_parked = !is_probe && !request.is_check && calls.handoff.is_none() && calls.pull.is_none();
 
     let run = async {
         match request.parsed_chat() {

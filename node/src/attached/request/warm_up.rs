@@ -32,12 +32,14 @@ impl Calls {
     /// Returns the usage, in which the cached tokens are those that the engine did not compute.
     pub(crate) async fn warm_up(
         mut self,
-        request: BackendRequest,
+        mut request: BackendRequest,
         WarmUp { room, protected_tokens }: WarmUp,
         adapter: Option<AdapterUse>,
         _place: OpenSequences,
     ) -> Result<Usage, Status> {
         self.use_adapter(adapter.as_ref()).await?;
+        request.cache_epoch = self.traffic.cache_epoch();
+
         let traffic = Arc::clone(&self.traffic);
         let prompt = request.prompt_tokens();
 
@@ -107,6 +109,7 @@ impl Calls {
         let place =
             place.map_err(|_| EngineError::Busy("live requests leave no time for a warm-up".to_owned()))?;
         let _pending = self.traffic.begin_prefill(place);
+        let _timing = self.decode_watch.begin(added.end, 1);
 
         let prefix = request.prompt.get(..added.end as usize).unwrap_or_default();
         let choice = ChoiceRequest {

@@ -1,5 +1,6 @@
 //! Load tracking for an attached engine: the node counts sequences and tokens, and the engine's metrics tell which of them wait.
 
+pub(super) mod decode_watch;
 pub(super) mod kv_cache;
 mod kv_events;
 pub(super) mod queue;
@@ -295,6 +296,17 @@ impl Traffic {
         );
         self.cache_epoch.send_modify(|epoch| *epoch += 1);
         self.queue.cache.clear();
+    }
+
+    /// Does the same with an epoch that the caller has chosen. Returns `false` if the cache has reached that one before.
+    pub(super) fn advance_cache_epoch(&self, next: u64) -> bool {
+        let is_new =
+            self.cache_epoch.send_if_modified(|epoch| std::mem::replace(epoch, next.max(*epoch)) < next);
+        if is_new {
+            self.queue.cache.clear();
+        }
+
+        is_new
     }
 
     /// Lets no more requests in.

@@ -41,6 +41,22 @@ impl ReplicaMetrics {
         }
     }
 
+    /// Returns metrics that nobody reads, for a request that is not a client's.
+    pub(crate) fn unrecorded() -> Self {
+        Self {
+            first_token: Histogram::noop(),
+            next_token: Histogram::noop(),
+            generated: Counter::noop(),
+            prompt: Counter::noop(),
+            cached: Counter::noop(),
+            transfers: Counter::noop(),
+            failed_transfers: Counter::noop(),
+            predicted: Counter::noop(),
+            pulled: Counter::noop(),
+            loaded: [Counter::noop(), Counter::noop()],
+        }
+    }
+
     /// Records a choice's first token and the time since the request.
     pub(crate) fn record_first_token(&self, latency: Duration) {
         self.first_token.record(latency.as_secs_f64());

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::choice::{Choice, GeneratedToken, PROMPT_TOKENS_PER_CHUNK, response};
+use super::own_requests::OwnRequest;
 use super::replica_metrics::ReplicaMetrics;
 use super::stream_hold::StreamHold;
 use crate::backend::RequestSink;
@@ -42,6 +43,8 @@ pub(crate) struct ChunkSink {
     expected_cached: CachedTokens,
     prefill_replica: u64,
     hold: Option<StreamHold>,
+    /// Present for a quick check.
+    check: Option<OwnRequest>,
 }
 
 impl ChunkSink {
@@ -62,7 +65,15 @@ impl ChunkSink {
             expected_cached: CachedTokens::default(),
             prefill_replica: 0,
             hold: StreamHold::if_ordered(),
+            check: None,
         }
+    }
+
+    /// Keeps a quick check out of the replica's load and its metrics.
+    pub(crate) fn mark_as_check(&mut self, check: OwnRequest) {
+        self.check = Some(check);
+        self.metrics = ReplicaMetrics::unrecorded();
+        self.hold = None;
     }
 
     /// Returns the channel capacity that holds the whole answer, up to [`MAX_UNREAD_MESSAGES`].

@@ -8,8 +8,8 @@ use helixflow_actors::{EngineStop, RunningShard, ShardError};
 use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_model::{
-    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, ModelTask, NumericsClass, ReplicaRole,
-    TenantId, TokenId, WeightsId,
+    AdapterLoad, CacheReport, DataRankReport, DecodeSample, GpuId, LoadReport, ModelTask, NumericsClass,
+    ReplicaRole, TenantId, TokenId, WeightsId,
 };
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
@@ -17,10 +17,11 @@ use tonic::Status;
 
 use super::health_check::HealthCheck;
 use super::used_prefixes::UsedPrefixes;
-use crate::attached::{AttachedReplica, in_group};
+use crate::attached::{AttachedReplica, DiskTier, in_group};
 use crate::backend::{Backend, wrong_task};
 use crate::device::DeviceAllocation;
 use crate::shard::prompt::conventions::{shipped_settings, with_settings};
+use crate::shard::response::own_requests::{OwnRequest, load_of_clients};
 use crate::shard::response::replica_metrics::ReplicaMetrics;
 use crate::shard::text::ModelText;
 use crate::shard::text::model_input::ModelInput;
@@ -145,11 +146,43 @@ impl EngineShard {
     }
 
     fn rank_report(&self, rank: usize) -> DataRankReport {
-        let (load, cache) =
-            self.attached.as_ref().map(|replica| replica.rank_state(rank)).unwrap_or_default();
+        let Some(replica) = &self.attached else {
+            return DataRankReport {
+                load: LoadReport::default(),
+                cache: self.cache_report(rank, CacheReport::default()),
+            };
+        };
+
+        let load = load_of_clients(&self.health_check.own_requests[rank..=rank], || replica.rank_load(rank));
+        DataRankReport { load, cache: self.cache_report(rank, replica.rank_cache(rank)) }
+    }
+
+    fn cache_report(&self, rank: usize, cache: CacheReport) -> CacheReport {
         let mut cache = self.prefixes[rank].report(cache);
         cache.recent.truncate(MAX_REPORTED_PREFIXES / self.prefixes.len());
-        DataRankReport { load, cache }
+        cache
+    }
+
+    /// Leaves a quick check out of a rank's load, until the result is dropped.
+    pub(super) fn begin_check(&self, rank: usize) -> OwnRequest {
+        self.health_check.own_requests[rank].begin()
+    }
+
+    /// Clears the caches of an attached engine that has failed its checks, once for each such verdict.
+    pub(crate) async fn clear_caches(&self, convicted_at: u64, disk: &Arc<DiskTier>) {
+        if !self.attached.as_ref().is_some_and(|replica| replica.abandon_caches(convicted_at)) {
+            return;
+        }
+
+        let spec = &self.assignment.spec;
+        tracing::warn!(model = %spec.id, "the replica has failed its checks, so its caches are cleared");
+
+        // The engine's next start would find the blocks on disk again.
+        if spec.disk_tier().is_some()
+            && let Err(error) = disk.clear(spec.id.clone()).await
+        {
+            tracing::warn!(model = %spec.id, %error, "cannot clear the KV cache on disk");
+        }
     }
 
     /// Returns the model's tokenizer and chat template, unless only its engine has them.
@@ -193,7 +226,11 @@ impl RunningShard for EngineShard {
     }
 
     fn load(&self) -> LoadReport {
-        self.engine.load()
+        load_of_clients(&self.health_check.own_requests, || self.engine.load())
+    }
+
+    fn decode_sample(&self) -> Option<DecodeSample> {
+        self.attached.as_ref()?.decode_sample()
     }
 
     fn cache(&self) -> CacheReport {

@@ -51,6 +51,7 @@ pub(crate) struct ValidatedRequest {
     pub(crate) secret_salt: u128,
     pub(crate) priority: Priority,
     pub(crate) is_suspect: bool,
+    pub(crate) is_check: bool,
     pub(crate) data_rank: Option<u32>,
     /// The gateway's hashes of the prompt.
     pub(crate) prefixes: Vec<PromptPrefix>,
@@ -81,11 +82,15 @@ impl EngineShard {
             request;
         let (sender, receiver) = mpsc::channel(ChunkSink::channel_capacity(&sampling, self.context()));
         let overflowed = Arc::new(AtomicBool::new(false));
-        let sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
         let accepted = CancellationToken::new();
         let verdict_timeout = prompt.engine_chat.as_ref().map(EngineChat::verdict_timeout);
 
         let rank = self.choose_rank(request.data_rank);
+        let mut sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
+        if request.is_check {
+            sink.mark_as_check(self.begin_check(rank));
+        }
+
         let backend_request = BackendRequest {
             prompt: prompt.tokens,
             chat: prompt.engine_chat,
@@ -99,6 +104,7 @@ impl EngineShard {
             secret_salt: request.secret_salt,
             priority: request.priority,
             is_suspect: request.is_suspect,
+            is_check: request.is_check,
             rank: Some(rank),
             cache_hint: request.cache_hint,
             cache_epoch: 0,

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use crate::backend::{Backend, BackendRequest, Caller, RequestSink, RunningRequest};
+use crate::shard::response::own_requests::OwnRequests;
 
 /// An engine without progress for this long gets a probe request. It costs one step, some hundredths of a second of
 /// one core.
@@ -49,6 +50,8 @@ pub(crate) struct HealthCheck {
     /// The prompt of a probe.
     prompt: Vec<TokenId>,
     ranks: Vec<Mutex<RankHealth>>,
+    /// The probes and quick checks at each rank.
+    pub(super) own_requests: Vec<OwnRequests>,
 }
 
 /// The recent signs of life of one rank.
@@ -105,7 +108,9 @@ impl HealthCheck {
     /// Begins to check an engine that has shown before that it works. One failed probe must not stop it.
     pub(crate) fn resume(engine: &dyn Backend, prompt: Vec<TokenId>) -> Self {
         let ranks = (0..engine.ranks()).map(|rank| Mutex::new(RankHealth::new(engine, rank)));
-        Self { prompt, ranks: ranks.collect() }
+        let own_requests = (0..engine.ranks()).map(|_| OwnRequests::default()).collect();
+
+        Self { prompt, ranks: ranks.collect(), own_requests }
     }
 
     /// Fails when the engine has stopped, or a rank has failed its probes for the stall limit.
@@ -138,6 +143,7 @@ impl HealthCheck {
 
         // A group is probed also while it is out of contact, since only an engine with work notices that a member is gone for good.
         health.lock().observe(EngineSign::Failing);
+        let _probing = self.own_requests[rank].begin();
         let mut probe = send_probe(engine, rank, &self.prompt, IDLE_PROBE_TOKENS);
 
         loop {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use helixflow_actors::{EngineStop, GroupLink, RunningShard};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_model::{
-    AdapterLoad, CacheReport, DataRankReport, GpuId, LoadReport, NumericsClass, ReplicaRole, WeightsId,
+    AdapterLoad, CacheReport, DataRankReport, DecodeSample, GpuId, LoadReport, NumericsClass, ReplicaRole,
+    WeightsId,
 };
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::StageAdapterRequest;
@@ -109,6 +110,10 @@ impl RunningShard for NodeShard {
 
     fn lacks_disk_tier(&self) -> bool {
         self.member().is_some_and(|member| member.lacks_disk_tier)
+    }
+
+    fn decode_sample(&self) -> Option<DecodeSample> {
+        if let Self::Engine(shard) = self { shard.decode_sample() } else { None }
     }
 
     fn role(&self) -> Option<ReplicaRole> {

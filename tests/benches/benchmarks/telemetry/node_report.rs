@@ -59,6 +59,11 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         awaits_member: false,
         changed_settings: Vec::new(),
         lacks_disk_tier: false,
+        decode: Some(helixflow_proto::v1::DecodeSample {
+            sequences: 16,
+            context_tokens: 1_500_000,
+            token_micros: 20_000,
+        }),
         role: 0,
         takes_adapters: false,
         adapters: Vec::new(),

@@ -5,6 +5,7 @@
 //! caller        streams an answer through the HTTP API
 //! answers       the checks that need only a client's key
 //! replicas      the checks that also read the cluster's status
+//! each_replica  the checks that go to each replica
 //! disruptions   the checks that disturb the model's other users
 //! ```
 
@@ -12,6 +13,7 @@ mod answers;
 mod api;
 mod caller;
 mod disruptions;
+mod each_replica;
 mod replicas;
 
 use std::path::PathBuf;
@@ -23,6 +25,7 @@ use clap::{ValueEnum, ValueHint};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use helixflow_env::config::expand_path;
+use helixflow_proto::v1::replica_check::Kind;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
@@ -38,6 +41,7 @@ use crate::output::terminal;
 use api::Api;
 use caller::Caller;
 use disruptions::{Disruption, Disruptor};
+use each_replica::EachReplica;
 use replicas::Replicas;
 
 const PROGRESS: &str = "[{bar:30}] {pos} of {len}, {msg}";
@@ -83,7 +87,7 @@ pub(crate) struct Args {
 }
 
 /// Why a check has not passed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Miss {
     /// The problem that the check found, and the next step.
     Failed(String, String),
@@ -124,7 +128,11 @@ impl Row {
 }
 
 /// Returns the checks in their order. None of them has begun.
-fn checks<'a>(args: &Args, disruptor: &'a Disruptor<'a>) -> Vec<(String, LocalBoxFuture<'a, Outcome>)> {
+fn checks<'a>(
+    args: &Args,
+    disruptor: &'a Disruptor<'a>,
+    each_replica: &'a EachReplica,
+) -> Vec<(String, LocalBoxFuture<'a, Outcome>)> {
     let replicas = &disruptor.replicas;
     let mut all = Vec::new();
     let caller = replicas.caller;
@@ -134,7 +142,10 @@ fn checks<'a>(args: &Args, disruptor: &'a Disruptor<'a>) -> Vec<(String, LocalBo
         all.push((format!("tool loop, {api}"), answers::tool_loop(caller, api).boxed_local()));
     }
 
+    // These come after the first requests, which wake a model that has scaled to zero.
     let others = [
+        ("chat, each replica", each_replica.outcome(replicas, Kind::Chat).boxed_local()),
+        ("tool call, each replica", each_replica.outcome(replicas, Kind::ToolCall).boxed_local()),
         ("structured output", answers::structured_output(caller).boxed_local()),
         ("prefix cache", answers::prefix_cache(caller).boxed_local()),
         ("long context", answers::long_context(caller).boxed_local()),
@@ -173,9 +184,10 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     let disruptor = Disruptor::new(Replicas { client: &connection.client, caller: &caller });
+    let each_replica = EachReplica::default();
     let mut rows = Vec::new();
     let is_complete = connection.wait(unless_interrupted(async {
-        let all = checks(args, &disruptor);
+        let all = checks(args, &disruptor, &each_replica);
         let mut bar = Progress::new("test", PROGRESS);
         let count = all.len() as u64;
         for (title, check) in all {

@@ -107,7 +107,8 @@ freeze_enums! {
         | Self::RecordAdapter { .. } | Self::RecordHandover { .. } | Self::RecordFinding { .. } | Self::RecordProblems { .. }
         | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. }
         | Self::BlockRequest { .. } | Self::SetRecipe { .. } | Self::SetCacheSecret { .. } | Self::ChangePeople { .. }
-        | Self::ChangeRecovery { .. } | Self::LiftBlocks { .. } | Self::SetRestarts { .. } | Self::Decision { .. } => None,
+        | Self::ChangeRecovery { .. } | Self::LiftBlocks { .. } | Self::SetRestarts { .. } | Self::RecordVerdict { .. }
+        | Self::Decision { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))

@@ -32,7 +32,7 @@ copy_of_struct! {
         last_coordinator: u64, observers: BTreeSet<CoordinatorId>, leader_regions: Vec<Region>,
         sessions: SharedMap<SessionId, WriterSession>, clock: UnixMillis,
     }
-    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache, sign_ins, problem_log, recovery, restarts }
+    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache, sign_ins, problem_log, recovery, restarts, verdicts }
 }
 
 copy_of_struct! {
@@ -47,7 +47,7 @@ copy_of_struct! {
         settings: OperatorSettings, stream_keys: Vec<StreamKey>, regions: BTreeMap<Region, RegionRecord>,
         trust: ClusterTrust, access_tokens: AccessTokens, quotas: Quotas,
     }
-    newer { deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache, sign_ins, problem_log, recovery, restarts }
+    newer { deployments, events, adapters, power, batches, blocked_requests, recipes, pools, kv_cache, sign_ins, problem_log, recovery, restarts, verdicts }
 }
 
 // Members.
@@ -140,6 +140,6 @@ freeze_enums! {
     }
     to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded | Self::Evicted { .. }
         | Self::Yielded { .. } | Self::MakesRoom { .. } | Self::GroupRestarted | Self::NoDecoder | Self::NoPrefill | Self::Replaced { .. }
-        | Self::Adopted | Self::Restarted { .. } => None, };
+        | Self::Adopted | Self::Restarted { .. } | Self::FailedChecks => None, };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }
