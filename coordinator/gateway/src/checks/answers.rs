@@ -56,7 +56,7 @@ pub(super) struct CheckAnswer {
     /// The name and the arguments of the latest call.
     call: Option<(String, String)>,
     is_malformed: bool,
-    /// It also follows the reasoning, which would otherwise go on for all permitted tokens.
+    /// The detector also follows the reasoning, which would otherwise go on for all permitted tokens.
     repetition: RepetitionDetector,
 }
 

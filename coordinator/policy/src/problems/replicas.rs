@@ -15,7 +15,7 @@ use crate::state::{ClusterState, Deployment, MoveReason, Replica};
 pub(super) enum Condition {
     /// It takes requests.
     Serving,
-    /// It takes requests only if no other replica can, because it is slow, or a GPU is hot or is being taken out.
+    /// The replica takes requests only if no other can, because it is slow, or a GPU is hot or is being taken out.
     Reserve,
     /// It starts for the first time, and for no fault.
     Starting,

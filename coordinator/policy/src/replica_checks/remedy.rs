@@ -11,7 +11,7 @@ use crate::state::{
 
 /// The replicas of one version.
 pub(super) struct Siblings<'a> {
-    /// Those that are ready.
+    /// The version's ready replicas.
     watched: &'a [&'a WatchedReplica],
     /// The number of placed replicas, and of those with a conviction. Both include the ones that are restarting.
     placed: usize,

@@ -25,7 +25,7 @@ const MAX_AGE_OF_LOST: Duration = Duration::from_secs(3);
 /// The availability of a replica.
 pub(super) enum ReplicaAvailability<'a> {
     Ready(Ready<'a>),
-    /// It runs, but has failed its checks.
+    /// The replica runs, but has failed its checks.
     Withdrawn(Ready<'a>),
     Loading,
     Draining,

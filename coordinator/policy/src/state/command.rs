@@ -612,7 +612,7 @@ pub enum MoveReason {
         /// Whether the replica's cache tiers are emptied.
         clears_cache: bool,
     },
-    /// It fails its checks, also with empty caches, and starts again in its place.
+    /// The replica fails its checks, also with empty caches, and starts again in its place.
     FailedChecks,
 }
 

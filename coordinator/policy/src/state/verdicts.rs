@@ -31,14 +31,14 @@ pub enum Symptom {
     EngineError,
 }
 
-/// What is done about a replica that fails a check.
+/// The remedy for a replica that fails a check, the cheapest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
-    /// It is out of the routing, its node clears its caches, and it is checked again.
+    /// The replica is out of the routing, its node clears its caches, and it is checked again.
     ClearCaches,
-    /// It is out of the routing, and the planner restarts it.
+    /// The replica is out of the routing, and the planner restarts it.
     Restart,
-    /// It stays in the routing, and an admin has to look at it.
+    /// The replica stays in the routing, and an admin has to look at it.
     Report(RestartObstacle),
 }
 
@@ -62,7 +62,7 @@ pub enum RestartObstacle {
 /// A check that a replica has failed several times in a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckFailure {
-    /// The check.
+    /// The check that has failed.
     pub check: QuickCheck,
     /// The data-parallel rank that has failed it, if the replica has several.
     pub rank: Option<u8>,
@@ -84,9 +84,9 @@ pub struct Conviction {
     pub generation: Generation,
     /// The log index of the verdict for which the node clears the replica's caches.
     pub since: Epoch,
-    /// The failure.
+    /// The check that the replica fails, and its symptom.
     pub failure: CheckFailure,
-    /// What is done about it.
+    /// The remedy that the leader has chosen for the replica.
     pub remedy: Remedy,
 }
 

@@ -17,14 +17,14 @@ use crate::support::{apply, round_trip};
 
 const INTERVAL: Duration = Duration::from_secs(DEFAULT_CHECK_INTERVAL_S as u64);
 
-/// What makes the checks of a replica fail.
+/// A simulated fault that makes a replica fail its checks.
 #[derive(Clone, Debug, PartialEq)]
 enum Fault {
-    /// It ends when the caches are cleared.
+    /// A damaged cache, which clearing repairs.
     Cache,
-    /// It ends with this generation.
+    /// A damaged engine in this generation, which a restart repairs.
     Engine(Generation),
-    /// No restart ends it.
+    /// A damaged GPU, which no restart repairs.
     Gpu,
     /// The outcomes of the next attempts at each check, after which they pass.
     Script(BTreeMap<QuickCheck, Vec<CheckOutcome>>),
