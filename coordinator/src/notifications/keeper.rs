@@ -100,8 +100,9 @@ impl LogKeeper {
             tokio::select! {
                 _ = observations.changed() => change_log(&outbox.log, |log| self.problems.update_log(log, &update)),
                 _ = changes.changed() => {
-                    let bytes = serde_json::to_vec(&*changes.borrow_and_update()).unwrap_or_default();
-                    self.store(path.clone(), bytes).await;
+                    let log = changes.borrow_and_update().clone();
+                    self.store(path.clone(), serde_json::to_vec(&log).unwrap_or_default()).await;
+                    outbox.stored.send_replace(log.revision);
                 }
             }
         }
@@ -172,7 +173,7 @@ impl LogKeeper {
             change_log(&outbox.log, |log| self.problems.update_log(log, &update));
 
             changes.mark_unchanged();
-            self.replicate(term, &outbox.log).await;
+            outbox.stored.send_replace(self.replicate(term, &outbox.log).await);
 
             tokio::select! {
                 _ = observations.changed() => {}
@@ -190,11 +191,12 @@ impl LogKeeper {
         others.chain(self.own_webhooks()).collect()
     }
 
-    async fn replicate(&self, term: u64, own: &watch::Sender<ProblemLog>) {
+    /// Tries once to replicate the log, and returns the revision that it had.
+    async fn replicate(&self, term: u64, own: &watch::Sender<ProblemLog>) -> u64 {
         let state = self.problems.state();
         let replicated = state.problem_log();
         if !state.stores_problems() || *own.borrow() == *replicated {
-            return;
+            return own.borrow().revision;
         }
 
         // A write of the last leader may have arrived after the takeover.
@@ -202,11 +204,15 @@ impl LogKeeper {
             change_log(own, |log| log.revision = replicated.revision.saturating_add(1));
         }
 
-        let command = Command::RecordProblems { log: Box::new(own.borrow().clone()) };
+        let log = Box::new(own.borrow().clone());
+        let revision = log.revision;
+        let command = Command::RecordProblems { log };
         let write = timeout(STORE_TIMEOUT, self.problems.raft.decide(term, command, self.context())).await;
         if !matches!(write, Ok(Ok(_))) {
             tracing::debug!("log of problems is not replicated yet");
         }
+
+        revision
     }
 
     fn context(&self) -> CallContext {

@@ -1,7 +1,7 @@
 //! Tells webhooks when problems begin and end, and pings a monitor while the cluster is healthy.
 //!
 //! For example, a model has been down for a minute. The leader enters that into its log of problems, and replicates the log. The task of
-//! each webhook sees the new revision, sends one message with everything that its webhook has not been told, and records the revision
+//! each webhook waits for that write, sends one message with everything that its webhook has not been told, and records the revision
 //! in the log. If the webhook hangs, only its own task waits, and tries again with whatever is news by then.
 //!
 //! ```text

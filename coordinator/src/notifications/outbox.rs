@@ -17,15 +17,20 @@ use super::{Receivers, alertmanager, slack};
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
 /// The pause after a message is the configured delay divided by this. What happens meanwhile goes into one message.
 const PAUSES_PER_DELAY: u32 = 4;
+/// How long a message waits until its log is stored. A disk that hangs must not silence the coordinator.
+const STORE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Sends until it is dropped.
 pub(super) struct Outbox {
     pub(super) log: watch::Sender<ProblemLog>,
+    /// The last revision of the log whose write has ended, with or without success.
+    pub(super) stored: watch::Sender<u64>,
     _tasks: JoinSet<()>,
 }
 
 impl Outbox {
     pub(super) fn start(receivers: &Arc<Receivers>, log: ProblemLog, scope: LogScope) -> Self {
+        let stored = watch::Sender::new(log.revision);
         let log = watch::Sender::new(log);
         let mut tasks = JoinSet::new();
 
@@ -34,6 +39,7 @@ impl Outbox {
                 receivers: Arc::clone(receivers),
                 webhook: webhook.clone(),
                 log: log.clone(),
+                stored: stored.subscribe(),
                 scope,
             };
             tasks.spawn(sender.run());
@@ -43,7 +49,7 @@ impl Outbox {
             tasks.spawn(ping_while_healthy(Arc::clone(receivers), log.subscribe()));
         }
 
-        Self { log, _tasks: tasks }
+        Self { log, stored, _tasks: tasks }
     }
 }
 
@@ -60,6 +66,7 @@ struct WebhookSender {
     receivers: Arc<Receivers>,
     webhook: WebhookConfig,
     log: watch::Sender<ProblemLog>,
+    stored: watch::Receiver<u64>,
     scope: LogScope,
 }
 
@@ -82,6 +89,7 @@ impl WebhookSender {
                 continue;
             };
 
+            self.wait_until_stored(&log).await;
             let outcome = self.receivers.post(&self.webhook, &body).await;
             self.receivers.record(name, &outcome);
 
@@ -95,6 +103,16 @@ impl WebhookSender {
                 sleep(RETRY.pause(failures)).await;
             }
         }
+    }
+
+    /// Waits until the news in a log would outlast a crash. Otherwise a webhook might hear of a problem, but never of its end.
+    async fn wait_until_stored(&self, log: &ProblemLog) {
+        if log.news(log.delivered(&self.webhook.name)).next().is_none() {
+            return;
+        }
+
+        let mut stored = self.stored.clone();
+        let _ = timeout(STORE_PATIENCE, stored.wait_for(|stored| *stored >= log.revision)).await;
     }
 
     /// Returns the request that is due, if any.

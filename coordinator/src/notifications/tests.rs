@@ -55,6 +55,7 @@ fn start(notifications: &Value) -> (Arc<Hosts>, Arc<Receivers>, Outbox) {
     let config = serde_json::from_value(config).unwrap();
     let receivers = Arc::new(Receivers::new(&config, Env::simulated(1), Some(hosts.clone())).unwrap());
     let outbox = Outbox::start(&receivers, ProblemLog::default(), LogScope::Cluster);
+    outbox.stored.send_replace(u64::MAX);
     (hosts, receivers, outbox)
 }
 
@@ -116,6 +117,30 @@ async fn a_webhook_that_hangs_delays_no_other_and_is_told_later() {
     assert!(message.contains("RESOLVED: ModelUnavailable for m, after 10 min"), "{message}");
     assert!(message.contains("it is down"), "the webhook has never had the cause: {message}");
     assert_eq!(receivers.last_errors()["slow"], "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_problem_is_told_only_once_a_restart_would_remember_it() {
+    let (hosts, _, outbox) = start(&json!({ "webhooks": [{ "name": "chat", "url": "http://chat/" }] }));
+    outbox.stored.send_replace(0);
+
+    begin(&outbox, "m", ProblemSeverity::Critical);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(hosts.bodies("chat").len(), 0);
+
+    outbox.stored.send_replace(1);
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(hosts.bodies("chat").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_problem_is_told_although_the_disk_hangs() {
+    let (hosts, _, outbox) = start(&json!({ "webhooks": [{ "name": "chat", "url": "http://chat/" }] }));
+    outbox.stored.send_replace(0);
+
+    begin(&outbox, "m", ProblemSeverity::Critical);
+    sleep(Duration::from_secs(11)).await;
+    assert_eq!(hosts.bodies("chat").len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
