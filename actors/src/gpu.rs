@@ -1,14 +1,18 @@
 //! GPU monitoring and clock control: the interface to a device with a temperature, power and a clock.
 //!
 //! ```text
-//! actor     polls one GPU, runs its controller, and publishes the assessment
-//! clock     sends the governor's commands to the driver, and always releases the clock limit on exit
-//! readings  the latest assessed reading of every GPU, and what others derive from them
-//! progress  whether a GPU's shards make progress, which is better evidence than an unresponsive driver
+//! actor        polls one GPU, runs its controller, and publishes the assessment
+//! clock        sends the governor's commands to the driver, and always releases the clock limit on exit
+//! readings     the latest assessed reading of every GPU, and what others derive from them
+//! progress     whether a GPU's shards make progress, which is better evidence than an unresponsive driver
+//! hold_file    stores the faults of the GPUs
+//! diagnostics  recordings and rechecks for admins
 //! ```
 
 mod actor;
 mod clock;
+mod diagnostics;
+mod hold_file;
 mod progress;
 mod readings;
 #[cfg(test)]
@@ -17,11 +21,13 @@ mod tests;
 use std::error::Error;
 
 use futures::future::BoxFuture;
-use helixflow_control::ClockLimitMethod;
+use helixflow_control::{ClockLimitMethod, ReadDepth};
 use helixflow_model::{GpuInfo, GpuReading, MegaHertz};
 
 pub(crate) use actor::{Alarm, GpuActor, GpuPlan};
 pub(crate) use clock::{Clock, RELEASE_LIMIT, Releases};
+pub use diagnostics::{GpuDesk, GpuDiagnostics};
+pub use hold_file::{HoldFile, boot_id};
 pub use readings::GpuWatch;
 pub(crate) use readings::Readings;
 
@@ -55,6 +61,11 @@ pub trait Gpu: Send + Sync + 'static {
     /// Reads the GPU. Must not block the polling thread. It may never return where a driver is in trouble: then it is
     /// dropped at its deadline, after which the GPU can be read again.
     fn read(&self) -> BoxFuture<'_, Result<GpuReading, GpuAccessError>>;
+
+    /// Reads the GPU as [`Self::read`] does, but may repeat earlier values for those beyond a depth.
+    fn read_to(&self, _: ReadDepth) -> BoxFuture<'_, Result<GpuReading, GpuAccessError>> {
+        self.read()
+    }
 
     /// Limits the clock of the compute units, and returns by which means. `None` releases what this node has set, also
     /// in an earlier process, and leaves the limits of other programs. It may never return either, and may be dropped

@@ -46,7 +46,9 @@ mod tree;
 
 pub use certificate::{CertificateKeeper, store_first_certificate};
 pub use fence::{find_generating_shard, find_shard, update_handover};
-pub use gpu::{ClockError, Gpu, GpuAccessError, GpuLost, GpuWatch};
+pub use gpu::{
+    ClockError, Gpu, GpuAccessError, GpuDesk, GpuDiagnostics, GpuLost, GpuWatch, HoldFile, boot_id,
+};
 pub use gpu_leases::{GpuLease, GpuLeases};
 pub use group::{
     EngineActivity, Followers, GroupGrpcService, GroupLink, GroupLinks, GroupSession, MemberOffer,

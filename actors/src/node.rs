@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinators::Coordinators;
 use crate::distant_coordinators::DistantCoordinators;
-use crate::gpu::{Clock, Gpu, GpuWatch, Readings};
+use crate::gpu::{Clock, Gpu, GpuDiagnostics, GpuWatch, HoldFile, Readings};
 use crate::host::{ShardHost, SurvivingEngine};
 use crate::identity::NodeIdentity;
 use crate::ledger::{Ledger, LedgerError, Record};
@@ -78,6 +78,7 @@ pub struct NodeActors<H: ShardHost> {
     releases: mpsc::Receiver<Infallible>,
     shards: watch::Receiver<ShardTable<H::RunningShard>>,
     gpus: GpuWatch,
+    gpu_diagnostics: GpuDiagnostics,
     reports: Reports,
     tree: ActorTree,
     coordinators: watch::Receiver<Coordinators>,
@@ -121,7 +122,10 @@ impl<H: ShardHost> NodeActors<H> {
 
         let crashes = process.crashes.clone();
         let (published_record, record_watch) = watch::channel(record.clone());
+        let gpu_diagnostics = GpuDiagnostics::new(gpus.iter().map(|gpu| gpu.info()));
         let services = Services {
+            holds: Arc::new(HoldFile::open(Arc::clone(&env.disk), &folder)),
+            gpu_diagnostics: gpu_diagnostics.clone(),
             distant_coordinators: DistantCoordinators::open(Arc::clone(&env.disk), &folder),
             record: published_record,
             standby: host.standby(),
@@ -170,6 +174,7 @@ impl<H: ShardHost> NodeActors<H> {
             releases,
             shards,
             gpus: gpus_watch,
+            gpu_diagnostics,
             reports: reports_watch,
             tree,
             coordinators: coordinators_watch,
@@ -189,6 +194,11 @@ impl<H: ShardHost> NodeActors<H> {
     /// Returns the assessments of the GPUs, always the latest.
     pub fn gpus(&self) -> GpuWatch {
         self.gpus.clone()
+    }
+
+    /// Returns the recordings of the GPUs, and the way to have them checked again.
+    pub fn gpu_diagnostics(&self) -> GpuDiagnostics {
+        self.gpu_diagnostics.clone()
     }
 
     /// Returns the latest report.

@@ -120,7 +120,13 @@ async fn run_until(
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
     let _trials = spawn_scoped(try_adapters(Arc::clone(weights), actors.shards()));
     let keeper = Arc::clone(weights);
-    let services = NodeServices { keeper, shard_table: actors.shards(), gpus: actors.gpus(), inspection };
+    let services = NodeServices {
+        keeper,
+        shard_table: actors.shards(),
+        gpus: actors.gpus(),
+        gpu_diagnostics: actors.gpu_diagnostics(),
+        inspection,
+    };
     let server = grpc::serve(grpc, config.cluster.clone(), env, services, stop.clone());
     servers.spawn(async { ("grpc", server.await.map_err(Into::into)) });
 

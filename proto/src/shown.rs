@@ -9,7 +9,7 @@ mod problem;
 use helixflow_model::{Band, RegionStatus, SchedulingState};
 use serde::Serialize;
 
-pub use self::gpu::{ShownDevice, ShownGpu, ShownLimits};
+pub use self::gpu::{ShownDevice, ShownFinding, ShownGpu, ShownLimits};
 pub use self::power::ShownPower;
 pub use self::problem::ShownProblem;
 use crate::v1::{self, Consistency, ReplicaPhase};
@@ -174,6 +174,8 @@ pub struct PlacedReplica {
     pub generation: u64,
     pub nodes: Vec<u64>,
     pub reason: String,
+    /// Whether it is out of the routing, because it has failed its checks.
+    pub withdrawn: bool,
 }
 
 impl ShownReplica {
@@ -329,7 +331,13 @@ impl From<v1::ModelStatus> for ShownModel {
         let placed = |replica: v1::PlacedReplica| {
             let fence = replica.fence.unwrap_or_default();
             let nodes = replica.parts.iter().map(|part| part.node).collect();
-            PlacedReplica { id: fence.replica, generation: fence.generation, nodes, reason: replica.reason }
+            PlacedReplica {
+                id: fence.replica,
+                generation: fence.generation,
+                nodes,
+                reason: replica.reason,
+                withdrawn: replica.withdrawn,
+            }
         };
 
         Self {

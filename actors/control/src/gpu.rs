@@ -1,33 +1,40 @@
 //! The per-GPU controller: assesses sensor health, thermal band, clock limit and scheduling state.
 //!
-//! [`GpuControl::update`] is the entry point: the GPU actor calls it with real readings, the simulated fleet with
-//! those of a model. Thermal decisions use the model as fitted before the reading, and the fit is updated afterwards.
+//! The GPU actor calls [`GpuControl::step`] with real readings, and the simulated fleet calls [`GpuControl::update`] with those of a
+//! model. Thermal decisions use the model as fitted before the reading, and the fit is updated afterwards.
 //! So of two readings that differ in temperature alone, the hotter one never gets the higher clock, the cooler band or
 //! the milder scheduling state. The caller reads the GPU, sets its clock and reports the assessment.
 
 use std::time::Duration;
 
-use helixflow_model::{Band, ClockControl, GpuAssessment, GpuLimits, GpuReading, Permille, SchedulingState};
+use helixflow_model::{
+    Band, ClockControl, GpuAssessment, GpuCause, GpuFinding, GpuLimits, GpuReading, Permille,
+    SchedulingState, UnixMillis,
+};
 
-use crate::faults::Faults;
+use crate::faults::{Faults, GpuHold, GpuPeers};
 use crate::power_limiter::PowerSample;
 use crate::thermal::{Bands, ClockOrder, Governor, GovernorInput, Thermal};
 
 mod activity;
 mod clock_ownership;
 mod device_health;
+mod read_depth;
 mod read_history;
 mod read_interval;
+mod recording;
 mod sensor_health;
 
 pub use activity::{GpuActivity, GpuWork, used_memory};
 pub use clock_ownership::ClockLimitMethod;
 use clock_ownership::ClockOwnership;
 use device_health::{DeviceHealth, HealthSignals};
+pub use read_depth::{DepthSchedule, ReadDepth};
 use read_history::ReadHistory;
 pub use read_history::{DriverState, READING_DEADLINE};
 pub use read_interval::ACTIVE_READ_INTERVAL;
 use read_interval::ReadInterval;
+pub use recording::{GpuInput, GpuRecording, OrderOutcome, RecordedStep, RecordingHeader};
 use sensor_health::SensorHealth;
 
 /// What follows from one attempt to read the GPU.
@@ -54,6 +61,10 @@ pub struct GpuControl {
     ownership: ClockOwnership,
     faults: Faults,
     health: DeviceHealth,
+    /// The reason for the last scheduling state.
+    finding: Option<GpuFinding>,
+    /// The wall clock at the time zero of the readings.
+    started: UnixMillis,
     interval: ReadInterval,
     power_ceiling: f64,
     /// The clock limit during the last reading, as a share of the highest clock.
@@ -74,11 +85,49 @@ impl GpuControl {
             ownership: ClockOwnership::new(control),
             faults: Faults::default(),
             health: DeviceHealth::default(),
+            finding: None,
+            started: UnixMillis(0),
             interval: ReadInterval::default(),
             power_ceiling: 1.0,
             clock_at_reading: 1.0,
             last: GpuReading::default(),
         }
+    }
+
+    /// Assesses the GPU with everything that its node knows at an attempt to read it.
+    pub fn step(&mut self, input: &GpuInput) -> ReadingOutcome {
+        self.started = input.started;
+        self.faults.holds.restore(&input.stored_holds);
+        self.set_power_ceiling(input.power_ceiling_ppm.map_or(1.0, |ppm| f64::from(ppm) / 1e6));
+
+        match input.order_outcome {
+            Some(OrderOutcome::Applied(method)) => self.record_applied_order(method),
+            Some(OrderOutcome::Refused) => self.record_refused_order(),
+            None => {}
+        }
+        if input.is_order_pending {
+            self.record_pending_order(input.now);
+        }
+
+        if let Some(reading) = &input.reading {
+            if input.is_recheck {
+                self.faults.forget(reading);
+                self.health.forgive();
+                self.bands = Bands::default();
+                self.history = ReadHistory::default();
+            }
+
+            if let Some(peers) = input.peers {
+                self.compare(reading, peers, input.now);
+            }
+        }
+
+        self.update(input.reading.clone(), input.driver, input.now)
+    }
+
+    /// Returns the faults that are held against the GPU, which its node stores.
+    pub fn holds(&self) -> &[GpuHold] {
+        self.faults.holds.all()
     }
 
     /// Assesses the GPU after an attempt to read it at `now`, the time since its actor started. `raw` has the values
@@ -106,6 +155,7 @@ impl GpuControl {
         }
 
         let scheduling = self.scheduling(band, now);
+        self.finding = self.explain(scheduling, now);
         let assessment = self.assess(band, scheduling, control);
         self.thermal.learn();
         let next_read = self.interval.next(&self.last, self.thermal.is_busy(), &assessment, now);
@@ -146,9 +196,18 @@ impl GpuControl {
         self.ownership.control = ClockControl::MonitorOnly;
     }
 
+    fn wall_clock(&self, now: Duration) -> UnixMillis {
+        UnixMillis(self.started.0.saturating_add(u64::try_from(now.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    fn compare(&mut self, reading: &GpuReading, peers: GpuPeers, now: Duration) {
+        let allowed = self.thermal.clocks.at(self.power_ceiling).filter(|_| self.power_ceiling < 1.0);
+        self.faults.compare(reading, peers, allowed, self.wall_clock(now));
+    }
+
     fn record_reading(&mut self, raw: GpuReading, now: Duration) {
         self.last = self.sensors.check(raw, now);
-        self.faults.record(&self.last, now);
+        self.faults.record(&self.last, self.wall_clock(now));
         self.clock_at_reading = self.governor.clock_share(&self.thermal);
         self.thermal.record(&self.last, self.governor.limit(&self.thermal), now);
     }
@@ -168,11 +227,29 @@ impl GpuControl {
     }
 
     fn scheduling(&mut self, band: Band, now: Duration) -> SchedulingState {
-        let faults = self.faults.required_state(now);
+        let faults = self.faults.holds.worst().map_or(SchedulingState::Active, |hold| hold.state);
         let is_fenced = self.history.is_fenced();
         let is_blind = self.thermal.is_blind;
         let is_fresh = self.thermal.is_fresh;
         self.health.update(&HealthSignals { band, is_blind, is_fresh, faults, is_fenced, now })
+    }
+
+    /// Returns the reason for the scheduling state. While the GPU recovers, that is the reason that has ended.
+    fn explain(&self, scheduling: SchedulingState, now: Duration) -> Option<GpuFinding> {
+        let of_fault = self.faults.holds.worst().map(|hold| (hold.state, hold.cause, hold.since));
+        let of_condition = self.health.condition.map(|(state, kind)| {
+            let cause = GpuCause::from(kind);
+            let earlier = self.finding.filter(|finding| finding.cause == cause);
+            (state, cause, earlier.map_or(self.wall_clock(now), |finding| finding.since))
+        });
+
+        match of_fault.into_iter().chain(of_condition).max_by_key(|(state, cause, _)| (*state, cause.kind)) {
+            Some((state, cause, since)) if state >= scheduling => {
+                Some(GpuFinding { cause, since, is_over: false })
+            }
+            _ if scheduling == SchedulingState::Active => None,
+            _ => self.finding.map(|finding| GpuFinding { is_over: true, ..finding }),
+        }
     }
 
     fn assess(&self, band: Band, scheduling: SchedulingState, control: ClockControl) -> GpuAssessment {
@@ -187,6 +264,7 @@ impl GpuControl {
             speed: self.governor.speed(&self.thermal),
             weight: Permille(self.history.weight()),
             is_occupied: false,
+            finding: self.finding,
         }
     }
 }

@@ -42,10 +42,11 @@ pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, 
 pub use disk_quota::{BlockAge, DiskLimits};
 pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};
 pub use eviction::{CachedFile, Shortage, SpaceRequest, WeightUse, adapters_to_unload};
-pub use faults::{FaultAction, xid};
+pub use faults::{GpuHold, GpuPeers};
 pub use gpu::{
-    ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
-    ReadingOutcome, used_memory,
+    ACTIVE_READ_INTERVAL, ClockLimitMethod, DepthSchedule, DriverState, GpuActivity, GpuControl, GpuInput,
+    GpuRecording, GpuWork, OrderOutcome, READING_DEADLINE, ReadDepth, ReadingOutcome, RecordedStep,
+    RecordingHeader, used_memory,
 };
 pub use group::{GroupFailure, GroupMemberStatus, GroupMonitor, GroupStep, MemberState, silence_limit};
 pub use handover::HandoverLeases;

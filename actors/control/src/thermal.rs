@@ -19,6 +19,7 @@ mod speed;
 mod zone;
 
 pub(crate) use bands::Bands;
+use bands::WARM_AT;
 use clocks::{Clocks, LEVELS, level_of, share_of};
 pub use governor::ClockOrder;
 pub(crate) use governor::{Governor, GovernorInput};
@@ -33,6 +34,9 @@ const LONGEST_STEP: Duration = Duration::from_secs(60);
 /// Seconds without thermal throttling before it counts as starting again: firmware takes about a minute and a half to
 /// restore the full clock.
 const UNTHROTTLED_BEFORE: f64 = 120.0;
+
+/// Seconds for which a thermal flag must last on a cool GPU before it counts. Drivers raise it for moments without a reason.
+const BRIEF_FLAG: f64 = 3.0;
 
 /// The thermal model of one GPU.
 #[derive(Clone, Debug)]
@@ -55,6 +59,8 @@ pub(crate) struct Thermal {
     step: f64,
     /// Seconds since heat last held the clock down.
     unthrottled: f64,
+    /// Seconds for which the driver has flagged thermal throttling; `None` if it does not now.
+    flagged_for: Option<f64>,
 }
 
 impl Thermal {
@@ -72,6 +78,7 @@ impl Thermal {
             last_reading: None,
             step: 0.0,
             unthrottled: 0.0,
+            flagged_for: None,
         }
     }
 
@@ -81,7 +88,6 @@ impl Thermal {
         self.step = last.map_or(LONGEST_STEP, |at| now.saturating_sub(at).min(LONGEST_STEP)).as_secs_f64();
         self.is_fresh = true;
         self.is_blind = reading.is_blind();
-        self.reasons = reading.reasons.live().unwrap_or_default();
 
         let share = self.clocks.record(reading, limit);
         let watts = self.power.record(reading, share, self.step);
@@ -89,7 +95,29 @@ impl Thermal {
 
         let margin = reading.margin.live();
         self.core.record(reading.core.live().map(degrees), margin.map(degrees), watts, self.step);
-        self.memory.record(reading.memory.live().map(degrees), None, watts, self.step);
+
+        // The margin covers the memory too, so it replaces a guess of the memory's limit.
+        let memory = reading.memory.live().filter(|_| margin.is_none() || !self.memory.has_guessed_limit());
+        self.memory.record(memory.map(degrees), None, watts, self.step);
+
+        self.reasons = self.credible_reasons(reading.reasons.live().unwrap_or_default());
+    }
+
+    /// Returns the reasons without a brief thermal flag on a cool GPU.
+    fn credible_reasons(&mut self, reasons: ClockReasons) -> ClockReasons {
+        self.flagged_for =
+            reasons.is_thermal().then(|| self.flagged_for.map_or(0.0, |time| time + self.step));
+
+        let is_brief = self.flagged_for.is_some_and(|time| time < BRIEF_FLAG);
+        let is_cool = self.excess().is_some_and(|excess| excess < WARM_AT);
+        if !(is_brief && is_cool) {
+            return reasons;
+        }
+
+        let ignored = ClockReasons::SOFTWARE_THERMAL
+            .union(ClockReasons::HARDWARE_THERMAL)
+            .union(ClockReasons::HARDWARE_SLOWDOWN);
+        ClockReasons(reasons.0 & !ignored.0)
     }
 
     /// Records that no reading came; `is_blind` says whether that has lasted so long that the GPU counts as hot.
@@ -191,7 +219,7 @@ impl Thermal {
 
     /// Returns the die temperature expected in some seconds at this share of the highest clock.
     pub(crate) fn forecast(&self, share: f64) -> Option<MilliCelsius> {
-        self.core.forecast(self.power.at(share)).map(millidegrees)
+        self.core.sensor_forecast(self.power.at(share)).map(millidegrees)
     }
 
     /// Returns the degrees expected to be left in some seconds, at this share of the highest clock, to the throttling

@@ -8,18 +8,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::{
-    ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, FaultAction, GpuActivity, GpuControl,
-    READING_DEADLINE, ReadingOutcome, xid,
+    ACTIVE_READ_INTERVAL, ClockLimitMethod, DepthSchedule, DriverState, GpuActivity, GpuControl, GpuInput,
+    GpuPeers, OrderOutcome, READING_DEADLINE, ReadDepth, ReadingOutcome, RecordedStep,
 };
-use helixflow_model::{ClockControl, DeviceKind, GpuAssessment, GpuReading};
+use helixflow_model::{
+    ClockControl, DeviceKind, FaultAction, GpuAssessment, GpuId, GpuReading, UnixMillis, xid,
+};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::clock::{Clock, ClockLimitGuard, Releases};
 use super::progress::{Progress, next_request};
-use super::readings::{AssessedReading, Readings, reads_no_gpu};
-use super::{ClockError, Gpu, GpuAccessError, GpuLost};
+use super::readings::{AssessedReading, Readings, peers_of, reads_no_gpu};
+use super::{ClockError, Gpu, GpuAccessError, GpuDesk, GpuLost, HoldFile};
 use crate::host::RunningShard;
 use crate::mailbox::{Envelope, Mailbox};
 use crate::power::NodePower;
@@ -49,6 +51,10 @@ pub(crate) struct GpuPlan<R> {
     pub(crate) shards: watch::Receiver<ShardTable<R>>,
     pub(crate) alarm: Alarm,
     pub(crate) activity: GpuActivity,
+    pub(crate) holds: Arc<HoldFile>,
+    pub(crate) desk: Arc<GpuDesk>,
+    /// The wall clock at the actor's start.
+    pub(crate) started: UnixMillis,
     /// Gets urgent changes; none while the telemetry actor restarts.
     pub(crate) telemetry: watch::Receiver<Option<Mailbox<TelemetryMessage>>>,
     pub(crate) status: ActorStatus,
@@ -57,6 +63,13 @@ pub(crate) struct GpuPlan<R> {
 pub(crate) struct GpuState<R> {
     gpu: Arc<dyn Gpu>,
     control: GpuControl,
+    /// The news for the control that has arrived since the last attempt.
+    next_input: GpuInput,
+    depths: DepthSchedule,
+    /// Whether the next reading is compared with those of the other GPUs.
+    is_comparison_due: bool,
+    /// Whether the last attempt was for a recheck that an admin still waits for.
+    is_rechecking: bool,
     clock: ClockLimitGuard,
     plan: GpuPlan<R>,
     /// Receives the alarms of other GPUs.
@@ -113,9 +126,9 @@ impl<R: RunningShard> Actor for GpuActor<R> {
             GpuMessage::Read => state.read_and_assess(&myself).await,
             GpuMessage::ClockSet(outcome) => {
                 if state.clock.finish(&outcome) {
-                    state.control.record_refused_order();
+                    state.next_input.order_outcome = Some(OrderOutcome::Refused);
                 } else if let Ok(by) = outcome {
-                    state.control.record_applied_order(by);
+                    state.next_input.order_outcome = Some(OrderOutcome::Applied(by));
                 }
             }
         }
@@ -139,7 +152,13 @@ impl<R: RunningShard> GpuState<R> {
     fn new(plan: GpuPlan<R>) -> Self {
         let gpu = Arc::clone(&plan.clock.gpu);
         let now = Instant::now();
+        plan.desk.clear_recording();
+
         Self {
+            next_input: GpuInput { stored_holds: plan.holds.holds(&gpu.info().gpu), ..GpuInput::default() },
+            depths: DepthSchedule::default(),
+            is_comparison_due: false,
+            is_rechecking: false,
             control: GpuControl::new(gpu.info().limits, ClockControl::Governed),
             gpu,
             clock: ClockLimitGuard::new(Arc::clone(&plan.clock), plan.releases.clone()),
@@ -159,15 +178,14 @@ impl<R: RunningShard> GpuState<R> {
 
         // Listens from here on, so that a request during the reading counts.
         let request = next_request(self.plan.shards.clone(), self.gpu.info().gpu.clone());
-        let reading = self.read().await;
+        let depth = self.next_depth();
+        let reading = self.read(depth).await;
         let now = self.started.elapsed();
         let driver = self.driver_state(now);
         self.clock.repeat_if_forgotten();
 
-        if self.clock.is_pending() {
-            self.control.record_pending_order(now);
-        }
         let mut outcome = self.update_control(reading, driver, now);
+        self.store_holds(depth);
 
         // A simulated GPU reports the memory of the whole machine.
         if self.gpu.info().kind != DeviceKind::Simulated {
@@ -184,7 +202,12 @@ impl<R: RunningShard> GpuState<R> {
 
         let info = self.gpu.info().clone();
         let is_missing = self.failure.is_some();
-        self.publish(AssessedReading { info, reading, assessment, at: self.last_reading, is_missing });
+        let assessed = AssessedReading { info, reading, assessment, at: self.last_reading, is_missing };
+        if self.is_rechecking && !is_missing {
+            self.is_rechecking = false;
+            self.plan.desk.answer_rechecks(&assessed.report(Instant::now()));
+        }
+        self.publish(assessed);
 
         let actor = myself.clone();
         let mailbox = self.plan.status.mailbox.clone();
@@ -197,6 +220,38 @@ impl<R: RunningShard> GpuState<R> {
         let is_late = matches!(self.failure, Some(ReadFailure::Late));
         let spent = if is_late { Duration::ZERO } else { started.elapsed() };
         self.schedule_read(next_read.saturating_sub(spent), request, myself);
+    }
+
+    /// Returns the depth of this attempt. A recheck begins with a full reading.
+    fn next_depth(&mut self) -> ReadDepth {
+        let was_rechecking = self.is_rechecking;
+        self.is_rechecking = self.plan.desk.awaits_recheck();
+        if self.is_rechecking && !was_rechecking {
+            self.depths = DepthSchedule::default();
+        }
+
+        let depth = self.depths.next(self.started.elapsed());
+        self.is_comparison_due |= depth == ReadDepth::Everything;
+        depth
+    }
+
+    fn peers(&self) -> GpuPeers {
+        let info = self.gpu.info();
+        let shards = self.plan.shards.borrow();
+        let own_shards =
+            shards.values().map(|shard| shard.report().gpus).filter(|gpus| gpus.contains(&info.gpu));
+        let replica: Vec<GpuId> = own_shards.flatten().collect();
+        drop(shards);
+
+        peers_of(&self.plan.readings.borrow(), info, &replica)
+    }
+
+    /// The faults of a simulated GPU end with its node, so they are not stored.
+    fn store_holds(&self, depth: ReadDepth) {
+        let info = self.gpu.info();
+        if info.kind != DeviceKind::Simulated {
+            self.plan.holds.store(&info.gpu, self.control.holds(), depth == ReadDepth::Everything);
+        }
     }
 
     /// Runs the controller under the ceiling of the node's power limit.
@@ -215,8 +270,21 @@ impl<R: RunningShard> GpuState<R> {
             _ => PowerLimitState::Enforced,
         };
 
-        self.control.set_power_ceiling(ceiling.unwrap_or(1.0));
-        let outcome = self.control.update(reading, driver, now);
+        let is_compared = reading.is_some() && std::mem::take(&mut self.is_comparison_due);
+        let input = GpuInput {
+            started: self.plan.started,
+            now,
+            reading,
+            driver,
+            power_ceiling_ppm: ceiling.map(|share| (share * 1e6).ceil() as u32),
+            is_order_pending: self.clock.is_pending(),
+            peers: is_compared.then(|| self.peers()),
+            is_recheck: self.is_rechecking,
+            ..std::mem::take(&mut self.next_input)
+        };
+
+        let outcome = self.control.step(&input);
+        self.plan.desk.record(RecordedStep { input, assessment: outcome.assessment });
         self.plan.power.record(
             gpu,
             self.control.power_sample(),
@@ -226,8 +294,8 @@ impl<R: RunningShard> GpuState<R> {
         outcome
     }
 
-    async fn read(&mut self) -> Option<GpuReading> {
-        let failure = match tokio::time::timeout(READING_DEADLINE, self.gpu.read()).await {
+    async fn read(&mut self, depth: ReadDepth) -> Option<GpuReading> {
+        let failure = match tokio::time::timeout(READING_DEADLINE, self.gpu.read_to(depth)).await {
             Ok(Ok(reading)) => {
                 self.last_reading = Instant::now();
                 self.failure = None;
@@ -338,11 +406,19 @@ impl<R: RunningShard> GpuState<R> {
     fn publish(&self, reading: AssessedReading) {
         let gpu = reading.info.gpu.clone();
         let mut is_urgent = !reading.reading.faults.is_empty();
+        let assessment = reading.assessment;
+
+        let mut last = None;
         self.plan.readings.send_modify(|readings| {
-            let state = (reading.assessment.band, reading.assessment.scheduling);
-            let last = readings.insert(gpu, reading);
-            is_urgent |= last.is_none_or(|last| (last.assessment.band, last.assessment.scheduling) != state);
+            last = readings.insert(gpu.clone(), reading).map(|last| last.assessment);
         });
+
+        let GpuAssessment { band, scheduling, finding, .. } = assessment;
+        is_urgent |= last.is_none_or(|last| (last.band, last.scheduling) != (band, scheduling));
+        if last.map(|last| last.scheduling).unwrap_or_default() != scheduling {
+            let cause = finding.map(|finding| finding.to_string());
+            tracing::info!(%gpu, %scheduling, cause, "GPU's scheduling state has changed");
+        }
 
         if is_urgent && let Some(telemetry) = &*self.plan.telemetry.borrow() {
             telemetry.send(TelemetryMessage::Changed);

@@ -34,7 +34,7 @@ struct DriverTimeout;
 /// One GPU's clock. It outlives the actors of its GPU, so that the release that one has left behind comes before
 /// the first order of the next.
 pub(crate) struct Clock {
-    pub(super) gpu: Arc<dyn Gpu>,
+    pub(crate) gpu: Arc<dyn Gpu>,
     call: Mutex<()>,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helixflow_control::used_memory;
+use helixflow_control::{GpuPeers, used_memory};
 use helixflow_model::{
     Band, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, Permille, SchedulingState,
 };
@@ -41,6 +41,20 @@ pub(super) fn reads_no_gpu(readings: &Readings, gpu: &GpuInfo) -> bool {
     let mut others =
         readings.values().filter(|other| other.info.kind == gpu.kind && other.info.gpu != gpu.gpu);
     others.all(|other| other.is_missing)
+}
+
+/// Returns the values with which a GPU is compared. `replica` has the GPUs of the replicas that run on it.
+pub(super) fn peers_of(readings: &Readings, gpu: &GpuInfo, replica: &[GpuId]) -> GpuPeers {
+    let others = || {
+        readings
+            .values()
+            .filter(|other| other.info.name == gpu.name && other.info.gpu != gpu.gpu && !other.is_missing)
+    };
+
+    let of_replica = others().filter(|other| replica.contains(&other.info.gpu));
+    let of_replica: Vec<&GpuReading> = of_replica.map(|other| &other.reading).collect();
+    let of_machine: Vec<&GpuReading> = others().map(|other| &other.reading).collect();
+    GpuPeers::of(&of_replica, &of_machine)
 }
 
 /// The latest assessments of a node's GPUs.

@@ -138,6 +138,12 @@ async fn a_killed_actor_releases_its_clock_limit() {
         shards: watch::Sender::new(ShardTable::<NoShard>::new()).subscribe(),
         alarm: watch::Sender::new(()),
         activity: GpuActivity::new(&Default::default()),
+        holds: Arc::new(super::HoldFile::open(
+            Arc::new(helixflow_env::disk::MemoryDisk::default()),
+            "/node".as_ref(),
+        )),
+        desk: Arc::new(super::GpuDesk::new(gpu.info().clone())),
+        started: helixflow_model::UnixMillis(0),
         telemetry: watch::Sender::default().subscribe(),
         status: ActorTree::new().status(ActorKind::Gpu, "hot"),
     };

@@ -22,7 +22,9 @@ use super::{Myself, SupervisorMessage};
 use crate::channel;
 use crate::coordinators::Coordinators;
 use crate::distant_coordinators::DistantCoordinators;
-use crate::gpu::{Alarm, Clock, GpuActor, GpuPlan, RELEASE_LIMIT, Readings, Releases};
+use crate::gpu::{
+    Alarm, Clock, GpuActor, GpuDiagnostics, GpuPlan, HoldFile, RELEASE_LIMIT, Readings, Releases,
+};
 use crate::host::RunningShard;
 use crate::identity::NodeIdentity;
 use crate::ledger::Record;
@@ -79,6 +81,8 @@ pub(crate) struct Services<R> {
     pub(crate) clocks: Vec<Arc<Clock>>,
     pub(crate) readings: watch::Sender<Readings>,
     pub(crate) alarm: Alarm,
+    pub(crate) holds: Arc<HoldFile>,
+    pub(crate) gpu_diagnostics: GpuDiagnostics,
     pub(crate) shards: watch::Receiver<ShardTable<R>>,
     pub(crate) reports: watch::Sender<Option<TimedReport>>,
     pub(crate) releases: Releases,
@@ -167,7 +171,12 @@ impl<R: RunningShard> Services<R> {
 
     async fn start_gpu(&mut self, myself: &Myself<R>, index: usize) -> Result<(), ActorProcessingErr> {
         let Some(clock) = self.clocks.get(index) else { return Ok(()) };
+        let Some(desk) = self.gpu_diagnostics.desk(&clock.gpu.info().gpu) else { return Ok(()) };
+
         let plan = GpuPlan {
+            holds: Arc::clone(&self.holds),
+            desk,
+            started: helixflow_model::UnixMillis(self.env.wall_clock.now_unix_ms().max(0).cast_unsigned()),
             clock: Arc::clone(clock),
             power: Arc::clone(&self.power),
             releases: self.releases.clone(),

@@ -169,6 +169,7 @@ fn first_report(
                 speed: Permille(1000),
                 weight: Permille(1000),
                 is_occupied: false,
+                finding: None,
             },
         });
     }

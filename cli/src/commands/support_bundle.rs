@@ -14,7 +14,7 @@ use helixflow_env::config::expand_path;
 use helixflow_env::secrets::{mask_text, mask_values};
 use helixflow_env::{Disk, Env};
 use helixflow_model::Recipe;
-use helixflow_proto::shown::ShownStatus;
+use helixflow_proto::shown::{ShownNode, ShownStatus};
 use helixflow_proto::v1::{LogBatch, ProcessDescription, ReadLogsRequest};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -53,12 +53,32 @@ pub(crate) struct Args {
 }
 
 /// The files of an archive, and what it lacks.
-#[derive(Default)]
 struct Bundle {
     /// The description and the text of each file, by its path.
     files: BTreeMap<String, (&'static str, String)>,
     missing: Vec<String>,
     versions: BTreeMap<String, Value>,
+    /// The archive. A GPU's recording has megabytes of text, so it goes there at once.
+    archive: ZipWriter<Cursor<Vec<u8>>>,
+    /// The paths of those recordings.
+    recordings: Vec<String>,
+}
+
+impl Default for Bundle {
+    fn default() -> Self {
+        Self {
+            files: BTreeMap::new(),
+            missing: Vec::new(),
+            versions: BTreeMap::new(),
+            archive: ZipWriter::new(Cursor::new(Vec::new())),
+            recordings: Vec::new(),
+        }
+    }
+}
+
+fn add_file(archive: &mut ZipWriter<Cursor<Vec<u8>>>, path: &str, text: &str) -> anyhow::Result<()> {
+    archive.start_file(format!("helixflow-support/{path}"), SimpleFileOptions::default())?;
+    Ok(archive.write_all(text.as_bytes())?)
 }
 
 async fn call<T>(work: impl Future<Output = Result<T, ClientError>>) -> anyhow::Result<T> {
@@ -107,6 +127,20 @@ impl Bundle {
                     "{what}: before release 0.1.5, a log cannot be ended at the first request"
                 ));
             }
+        }
+    }
+
+    async fn add_recordings(&mut self, client: &Client, node: &ShownNode) {
+        for gpu in &node.gpus {
+            let path = format!("readings/node-{}/{}.jsonl", node.id, gpu.id.replace(['/', '\\'], "_"));
+            let recording = call(client.gpu_recording(node.id, &gpu.id)).await;
+            let added = recording.and_then(|text| add_file(&mut self.archive, &path, &text));
+
+            // A node that does not answer would cost the time limit for each GPU.
+            if self.found(&format!("the readings of node-{}", node.id), added).is_none() {
+                return;
+            }
+            self.recordings.push(path);
         }
     }
 
@@ -161,9 +195,15 @@ impl Bundle {
 
         let mut nodes =
             stream::iter(status.nodes.iter().map(|node| node.id)).map(visit).buffered(NODES_AT_ONCE);
+        let mut answering = Vec::new();
         while let Some((node, description, batches)) = nodes.next().await {
+            answering.extend(description.is_ok().then_some(node));
             self.add_process(&format!("node-{node}"), description);
             self.add_logs(&format!("node-{node}"), batches, args.full_logs);
+        }
+
+        for node in status.nodes.iter().filter(|node| answering.contains(&node.id)) {
+            self.add_recordings(client, node).await;
         }
 
         true
@@ -194,6 +234,12 @@ impl Bundle {
                 .iter()
                 .map(|(path, (description, _))| [terminal::escape(path), (*description).to_owned()]),
         );
+        if !self.recordings.is_empty() {
+            table.add_row([
+                "readings/",
+                "each GPU's readings of the last ten minutes, with its node's decisions",
+            ]);
+        }
 
         let missing = self.missing.iter().map(|text| format!("not included: {}", terminal::escape(text)));
         let lines = [table.trim_fmt()]
@@ -203,12 +249,11 @@ impl Bundle {
         lines.collect::<Vec<_>>().join("\n") + "\n"
     }
 
-    fn write(&self, disk: &dyn Disk, path: &Path, contents: &str) -> anyhow::Result<()> {
-        let mut archive = ZipWriter::new(Cursor::new(Vec::new()));
-        let files = self.files.iter().map(|(path, (_, text))| (path.as_str(), text.as_str()));
-        for (path, text) in [("CONTENTS.txt", contents)].into_iter().chain(files) {
-            archive.start_file(format!("helixflow-support/{path}"), SimpleFileOptions::default())?;
-            archive.write_all(text.as_bytes())?;
+    fn write(&mut self, disk: &dyn Disk, path: &Path, contents: &str) -> anyhow::Result<()> {
+        let mut archive = std::mem::replace(&mut self.archive, ZipWriter::new(Cursor::new(Vec::new())));
+        add_file(&mut archive, "CONTENTS.txt", contents)?;
+        for (path, (_, text)) in &self.files {
+            add_file(&mut archive, path, text)?;
         }
 
         Ok(disk.write_durably(path, &archive.finish()?.into_inner())?)
@@ -261,7 +306,7 @@ pub(crate) fn run(args: &Args, version: &str) -> anyhow::Result<ExitCode> {
         .with_context(|| format!("writing {}", path.display()))?;
 
     if args.json {
-        let files: Vec<_> = bundle.files.keys().collect();
+        let files: Vec<_> = bundle.files.keys().chain(&bundle.recordings).collect();
         terminal::line(format_args!(
             "{:#}",
             json!({ "archive": path.to_string_lossy(), "files": files, "missing": bundle.missing })

@@ -92,7 +92,9 @@ operator:
   - /helixflow.v1.OperationsService/ListRestarts
   - /helixflow.v1.OperationsService/ListWeights
   - /helixflow.v1.OperationsService/PruneWeights
+  - /helixflow.v1.OperationsService/ReadGpuRecording
   - /helixflow.v1.OperationsService/ReadLogs
+  - /helixflow.v1.OperationsService/RecheckGpus
   - /helixflow.v1.OperationsService/RemoveNode
   - /helixflow.v1.OperationsService/RestartModel
   - /helixflow.v1.OperationsService/SetPowerBudgets

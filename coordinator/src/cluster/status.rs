@@ -177,7 +177,7 @@ fn models(state: &ClusterState) -> Vec<ModelStatus> {
             .replicas()
             .iter()
             .filter(is_of_model)
-            .map(|(id, replica)| placed_replica(*id, replica))
+            .map(|(id, replica)| placed_replica(state, *id, replica))
             .collect()
     };
 
@@ -198,17 +198,20 @@ fn models(state: &ClusterState) -> Vec<ModelStatus> {
     models.into_iter().map(status).collect()
 }
 
-fn placed_replica(id: ReplicaId, replica: &Replica) -> PlacedReplica {
+fn placed_replica(state: &ClusterState, id: ReplicaId, replica: &Replica) -> PlacedReplica {
     let part = |shard: &Shard| PlacedPart {
         node: shard.node.0,
         first_layer: shard.layers.first,
         end_layer: shard.layers.end,
     };
 
+    let fence = Fence { replica: id, generation: replica.generation };
+
     PlacedReplica {
-        fence: Some(Fence { replica: id, generation: replica.generation }.into()),
+        fence: Some(fence.into()),
         parts: replica.shards.iter().map(part).collect(),
         reason: replica.reason.to_string(),
+        withdrawn: state.is_withdrawn(fence),
     }
 }
 

@@ -178,6 +178,7 @@ mod tests {
             speed: Permille(1000),
             weight: Permille(1000),
             is_occupied: false,
+            finding: None,
         };
         GpuReport { info, reading, age: Duration::from_secs(60), assessment }
     }

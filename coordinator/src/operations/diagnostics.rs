@@ -9,13 +9,15 @@ use helixflow_policy::state::ClusterState;
 use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, status};
-use helixflow_proto::hello::Hello;
+use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::node_diagnostics_service_client::NodeDiagnosticsServiceClient;
 use helixflow_proto::v1::{
-    DescribeProcessRequest, KillEngineRequest, KillEngineResponse, ProcessDescription,
+    DescribeProcessRequest, GpuRecordingPage, KillEngineRequest, KillEngineResponse, ProcessDescription,
+    ReadGpuRecordingRequest, RecheckGpusRequest, RecheckGpusResponse,
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::models::node_channel;
@@ -23,7 +25,7 @@ use crate::models::node_channel;
 /// The time limit for a node's answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves `DescribeProcess` and `KillEngine`.
+/// Serves `DescribeProcess`, `KillEngine`, `RecheckGpus` and `ReadGpuRecording`.
 pub(crate) struct DiagnosticsRelay {
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) network: Arc<dyn Network>,
@@ -45,13 +47,7 @@ impl DiagnosticsRelay {
             }));
         };
 
-        let channel = self
-            .state
-            .borrow()
-            .nodes()
-            .get(&node)
-            .and_then(|node| node_channel(&self.network, &self.hello, node));
-        let mut client = NodeDiagnosticsServiceClient::new(channel.ok_or_else(|| unknown(node))?);
+        let mut client = self.client_of(node)?;
         answer_of(node, client.describe(relayed(&request)?)).await
     }
 
@@ -66,10 +62,32 @@ impl DiagnosticsRelay {
             .get(&replica)
             .and_then(|placed| placed.head())
             .ok_or_else(|| unknown(replica))?;
-        let channel =
-            state.nodes().get(&node).and_then(|node| node_channel(&self.network, &self.hello, node));
-        let mut client = NodeDiagnosticsServiceClient::new(channel.ok_or_else(|| unknown(node))?);
+        let mut client = self.client_of(node)?;
         answer_of(node, client.kill_engine(relayed(&request)?)).await
+    }
+
+    pub(super) async fn recheck_gpus(
+        &self,
+        request: Request<RecheckGpusRequest>,
+    ) -> Result<Response<RecheckGpusResponse>, Status> {
+        let node = NodeId(request.get_ref().node);
+        let mut client = self.client_of(node)?;
+        answer_of(node, client.recheck_gpus(relayed(&request)?)).await
+    }
+
+    pub(super) async fn read_gpu_recording(
+        &self,
+        request: Request<ReadGpuRecordingRequest>,
+    ) -> Result<Response<GpuRecordingPage>, Status> {
+        let node = NodeId(request.get_ref().node);
+        let mut client = self.client_of(node)?;
+        answer_of(node, client.read_gpu_recording(relayed(&request)?)).await
+    }
+
+    fn client_of(&self, id: NodeId) -> Result<NodeDiagnosticsServiceClient<HelloClient<Channel>>, Status> {
+        let state = self.state.borrow();
+        let channel = state.nodes().get(&id).and_then(|node| node_channel(&self.network, &self.hello, node));
+        channel.map(NodeDiagnosticsServiceClient::new).ok_or_else(|| unknown(id))
     }
 }
 
@@ -80,8 +98,8 @@ fn unknown(name: impl std::fmt::Display) -> Status {
     )
 }
 
-fn relayed<T: Copy>(request: &Request<T>) -> Result<Request<T>, Status> {
-    let mut relayed = Request::new(*request.get_ref());
+fn relayed<T: Clone>(request: &Request<T>) -> Result<Request<T>, Status> {
+    let mut relayed = Request::new(request.get_ref().clone());
     attach(CallContext::of(request)?, relayed.metadata_mut());
     Ok(relayed)
 }

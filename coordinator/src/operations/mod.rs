@@ -21,12 +21,13 @@ use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, CheckReplicasRequest,
     CheckReplicasResponse, ClusterEvent, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest,
-    DescribeProcessRequest, DescribeStorageRequest, KillEngineRequest, KillEngineResponse, LiftBlocksRequest,
-    LiftBlocksResponse, ListBatchesRequest, ListBatchesResponse, ListBlocksRequest, ListBlocksResponse,
-    ListEventsRequest, ListEventsResponse, ListRestartsRequest, ListRestartsResponse,
-    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ProcessDescription, ReadLogsRequest,
-    RemoveNodeRequest, RemoveNodeResponse, RestartModelRequest, RestartModelResponse, SetPowerBudgetsRequest,
-    SetPowerBudgetsResponse, StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
+    DescribeProcessRequest, DescribeStorageRequest, GpuRecordingPage, KillEngineRequest, KillEngineResponse,
+    LiftBlocksRequest, LiftBlocksResponse, ListBatchesRequest, ListBatchesResponse, ListBlocksRequest,
+    ListBlocksResponse, ListEventsRequest, ListEventsResponse, ListRestartsRequest, ListRestartsResponse,
+    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ProcessDescription, ReadGpuRecordingRequest,
+    ReadLogsRequest, RecheckGpusRequest, RecheckGpusResponse, RemoveNodeRequest, RemoveNodeResponse,
+    RestartModelRequest, RestartModelResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse,
+    StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
     TestNotificationsResponse, UnreadyModel, WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::{Consistency, Handle};
@@ -86,6 +87,20 @@ impl OperationsService for Service {
         request: Request<KillEngineRequest>,
     ) -> Result<Response<KillEngineResponse>, Status> {
         self.diagnostics.kill_engine(request).await
+    }
+
+    async fn recheck_gpus(
+        &self,
+        request: Request<RecheckGpusRequest>,
+    ) -> Result<Response<RecheckGpusResponse>, Status> {
+        self.diagnostics.recheck_gpus(request).await
+    }
+
+    async fn read_gpu_recording(
+        &self,
+        request: Request<ReadGpuRecordingRequest>,
+    ) -> Result<Response<GpuRecordingPage>, Status> {
+        self.diagnostics.read_gpu_recording(request).await
     }
 
     async fn list_weights(

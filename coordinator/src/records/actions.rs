@@ -66,6 +66,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "ReadLogs", r: ReadLogsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "node": r.node }));
     "DescribeProcess", r: DescribeProcessRequest => Action::new(json!({ "node": r.node }));
     "KillEngine", r: KillEngineRequest => Action::new(json!({ "replica": r.replica }));
+    "RecheckGpus", r: RecheckGpusRequest => Action::new(json!({ "node": r.node, "gpu": shorten(&r.gpu, 128) }));
     "SetRegionStatus", r: SetRegionStatusRequest => Action::new(json!({ "region": r.region, "status": short(r.status().as_str_name(), "REGION_STATUS_") })).numbered(r.write);
     "PutTenant", r: PutTenantRequest => Action::new(json!({ "display_name": r.display_name })).of(r.tenant).numbered(r.write);
     "RemoveTenant", r: RemoveTenantRequest => Action::default().of(r.tenant).numbered(r.write);
@@ -168,7 +169,7 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 27] = [
+    const NO_ACTIONS: [&str; 28] = [
         "CheckReplicas",
         "ListRestarts",
         "ListBlocks",
@@ -196,6 +197,7 @@ mod tests {
         "ListJoinTokens",
         "ReadEntries",
         "Inspect",
+        "ReadGpuRecording",
     ];
 
     #[test]

@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{FaultEvent, GpuInfo, GpuReading, MegaHertz, MilliWatts, SensorValue};
+use helixflow_control::ReadDepth;
+use helixflow_model::{FaultEvent, GpuId, GpuInfo, GpuReading, MegaHertz, MilliWatts, SensorValue};
 use serde::{Deserialize, Serialize};
 
 use super::topology::GpuLinks;
@@ -27,8 +28,8 @@ pub(super) struct Enumeration {
     pub(super) absent: Option<String>,
 }
 
-/// Receives the fault events of one GPU, from any thread.
-pub(super) type FaultSink = Arc<dyn Fn(FaultEvent) + Send + Sync>;
+/// Receives fault events with the GPU that has had them, from any thread.
+pub(super) type FaultSink = Arc<dyn Fn(GpuId, FaultEvent) + Send + Sync>;
 
 /// One GPU.
 pub(super) trait Driver: Send {
@@ -42,8 +43,9 @@ pub(super) trait Driver: Send {
     /// a driver that refuses now may accept later.
     fn subscribe_faults(&mut self, _sink: &FaultSink) {}
 
-    /// Reads all sensors; fault events go to the sink instead. Every sensor of a lost GPU is `Missing`.
-    fn read(&mut self) -> GpuReading;
+    /// Reads the values up to a depth, and leaves the others at their defaults. Fault events go to the sink instead. Every sensor of a
+    /// lost GPU is `Missing`.
+    fn read(&mut self, depth: ReadDepth) -> GpuReading;
 
     /// Checks whether this process may change settings, as far as that can be found out without changing any.
     fn check_permission(&mut self) -> Result<(), DriverError>;

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use helixflow_actors::{ClockError, Gpu, GpuAccessError};
-use helixflow_control::ClockLimitMethod;
+use helixflow_control::{ClockLimitMethod, ReadDepth};
 use helixflow_env::Disk;
 use helixflow_model::{GpuId, GpuInfo, GpuReading, MegaHertz};
 use parking_lot::Mutex;
@@ -51,16 +51,28 @@ pub struct ActiveClockLimit {
 #[error("the driver did not respond in time; run `nvidia-smi` to see whether it hangs")]
 struct DriverTimeout;
 
-/// Opens the drivers without changing any setting, and returns their GPUs and their problems.
+/// The time limit for the one reading of a probe.
+const PROBE_READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The GPUs of a machine, as its drivers show them.
+#[derive(Default)]
+pub(crate) struct DriverProbe {
+    pub(crate) gpus: Vec<GpuInfo>,
+    /// One reading of each GPU; `None` if it has not answered.
+    pub(crate) readings: Vec<Option<GpuReading>>,
+    pub(crate) errors: Vec<String>,
+}
+
+/// Opens the drivers and reads each GPU once, without changing any setting.
 pub(crate) async fn probe_drivers(
     program: DriverProgram,
     timeouts: Timeouts,
     needs_gpu: bool,
-) -> (Vec<GpuInfo>, Vec<String>) {
+) -> DriverProbe {
     let driver = DriverClient::start(program, timeouts);
     let inventory = timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten();
     let Some(Inventory { gpus, absent, mut errors, .. }) = inventory else {
-        return (Vec::new(), vec![DriverTimeout.to_string()]);
+        return DriverProbe { errors: vec![DriverTimeout.to_string()], ..DriverProbe::default() };
     };
 
     if needs_gpu && gpus.is_empty() && errors.is_empty() {
@@ -70,7 +82,18 @@ pub(crate) async fn probe_drivers(
         ));
     }
 
-    (gpus, errors)
+    let read = async |info: &GpuInfo| match timeout(
+        PROBE_READ_TIMEOUT,
+        driver.call(&info.gpu, Operation::Read(ReadDepth::Everything)),
+    )
+    .await
+    {
+        Ok(Ok(Response::Reading(reading))) => Some(*reading),
+        _ => None,
+    };
+    let readings = join_all(gpus.iter().map(read)).await;
+
+    DriverProbe { gpus, readings, errors }
 }
 
 impl HardwareGpus {
@@ -249,8 +272,12 @@ impl Gpu for HardwareGpu {
     }
 
     fn read(&self) -> BoxFuture<'_, Result<GpuReading, GpuAccessError>> {
-        Box::pin(async {
-            match self.driver.call(&self.info.gpu, Operation::Read).await? {
+        self.read_to(ReadDepth::Everything)
+    }
+
+    fn read_to(&self, depth: ReadDepth) -> BoxFuture<'_, Result<GpuReading, GpuAccessError>> {
+        Box::pin(async move {
+            match self.driver.call(&self.info.gpu, Operation::Read(depth)).await? {
                 Response::Reading(reading) => Ok(*reading),
                 Response::Error(error) => Err(error.into()),
                 Response::PowerLimit(_) | Response::Done => Err(SetError::UnexpectedResponse.into()),

@@ -12,6 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helixflow_actors::boot_id;
 use helixflow_env::Disk;
 use helixflow_model::{GpuId, MilliWatts};
 use serde::{Deserialize, Serialize};
@@ -20,8 +21,6 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u32 = 1;
 /// The file's name in the node's data folder.
 const NAME: &str = "clocks.json";
-/// The kernel's boot id: random for each boot (`random(4)`), the same in every container.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// A setting of one GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,18 +188,13 @@ fn parse(bytes: &[u8]) -> Result<File, Box<dyn std::error::Error + Send + Sync>>
     Ok(file)
 }
 
-/// Returns the machine's boot id, if the kernel has one.
-fn boot_id(disk: &dyn Disk) -> Option<String> {
-    let bytes = disk.read(Path::new(BOOT_ID)).ok()?;
-    let id = String::from_utf8(bytes).ok()?.trim().to_owned();
-    (!id.is_empty()).then_some(id)
-}
-
 #[cfg(test)]
 mod tests {
     use helixflow_env::disk::MemoryDisk;
 
     use super::*;
+
+    const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
     fn open(disk: &Arc<dyn Disk>) -> Result<Journal, JournalError> {
         Journal::open(Arc::clone(disk), Path::new("/node"))

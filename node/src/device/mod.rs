@@ -34,7 +34,7 @@ use helixflow_env::Disk;
 use helixflow_model::Bytes;
 
 pub(crate) use allocation::{DeviceAllocation, DeviceAllocator};
-pub(crate) use gpus::probe_drivers;
+pub(crate) use gpus::{DriverProbe, probe_drivers};
 pub(crate) use node_gpus::NodeGpus;
 pub use simulated::SimulatedConfig;
 pub(crate) use simulated::router as simulated_router;

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use helixflow_control::ReadDepth;
 use helixflow_model::{FaultEvent, GpuId, GpuInfo, GpuReading, MegaHertz, MilliWatts};
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +31,8 @@ pub(super) struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Operation {
-    /// Read all sensors.
-    Read,
+    /// Read the values up to a depth, and repeat the others.
+    Read(ReadDepth),
     /// Check whether settings may be changed.
     CheckPermission,
     /// Lock the clock at or below this one.

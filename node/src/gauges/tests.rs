@@ -17,6 +17,7 @@ use super::*;
 /// Returns a GPU with every sensor.
 fn gpu() -> GpuReport {
     let reading = GpuReading {
+        hardware: helixflow_model::HardwareHealth::default(),
         core: SensorValue::Live(MilliCelsius(81_000)),
         memory: SensorValue::Live(MilliCelsius(90_000)),
         margin: SensorValue::Live(MilliCelsius(6_000)),
@@ -56,6 +57,7 @@ fn gpu() -> GpuReport {
         speed: Permille(820),
         weight: Permille(1000),
         is_occupied: false,
+        finding: None,
     };
 
     let id = GpuId::new("GPU-1").expect("a valid name");

@@ -1,4 +1,4 @@
-//! `NodeDiagnosticsService`: describes the node for a support bundle, and kills an engine for `helixflow model test`.
+//! `NodeDiagnosticsService`: describes the node for a support bundle, kills an engine for `helixflow model test`, and checks GPUs again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use helixflow_actors::ShardTable;
+use helixflow_actors::{GpuDesk, GpuDiagnostics, ShardTable};
 use helixflow_env::Disk;
 use helixflow_model::ReplicaId;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::node_diagnostics_service_server::NodeDiagnosticsService;
 use helixflow_proto::v1::{
-    DescribeProcessRequest, KillEngineRequest, KillEngineResponse, ProcessDescription,
+    DescribeProcessRequest, GpuRecordingPage, KillEngineRequest, KillEngineResponse, ProcessDescription,
+    ReadGpuRecordingRequest, RecheckGpusRequest, RecheckGpusResponse,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -35,9 +36,23 @@ pub(super) struct DiagnosticsGrpcService {
     pub(super) engines: Arc<AttachedEngines>,
     pub(super) shard_table: watch::Receiver<ShardTable<NodeShard>>,
     pub(super) disk: Arc<dyn Disk>,
+    pub(super) gpus: GpuDiagnostics,
 }
 
 impl DiagnosticsGrpcService {
+    /// Returns the GPU with an id, or all for an empty one.
+    fn select_gpus(&self, id: &str) -> Result<Vec<Arc<GpuDesk>>, Status> {
+        let gpus = self.gpus.select(id);
+        if gpus.is_empty() {
+            return Err(status(
+                Reason::Refused,
+                "the node has no such GPU: `helixflow status --json` lists their ids",
+            ));
+        }
+
+        Ok(gpus)
+    }
+
     fn system_versions(&self) -> impl Iterator<Item = (String, String)> {
         VERSION_FILES.into_iter().filter_map(|(name, file, start)| {
             let text = String::from_utf8(self.disk.read(Path::new(file)).ok()?).ok()?;
@@ -79,5 +94,37 @@ impl NodeDiagnosticsService for DiagnosticsGrpcService {
 
         tracing::warn!(%replica, "an admin has killed the engine");
         Ok(Response::new(KillEngineResponse {}))
+    }
+
+    async fn recheck_gpus(
+        &self,
+        request: Request<RecheckGpusRequest>,
+    ) -> Result<Response<RecheckGpusResponse>, Status> {
+        let gpus = self.select_gpus(&request.get_ref().gpu)?;
+        tracing::info!(gpus = gpus.len(), "an admin has the health of GPUs checked again");
+        let reports = join_all(gpus.iter().map(|gpu| gpu.recheck())).await;
+
+        let mut response = RecheckGpusResponse::default();
+        for (gpu, report) in gpus.iter().zip(reports) {
+            match report {
+                Some(report) => response.gpus.push(report.into()),
+                None => response.unreadable.push(gpu.id().to_string()),
+            }
+        }
+
+        Ok(Response::new(response))
+    }
+
+    async fn read_gpu_recording(
+        &self,
+        request: Request<ReadGpuRecordingRequest>,
+    ) -> Result<Response<GpuRecordingPage>, Status> {
+        let ReadGpuRecordingRequest { gpu, start, .. } = request.into_inner();
+        let [gpu] = &self.select_gpus(&gpu)?[..] else {
+            return Err(status(Reason::Refused, "name one GPU: `helixflow status --json` lists their ids"));
+        };
+
+        let (text, next) = gpu.recording_page(start);
+        Ok(Response::new(GpuRecordingPage { text, next }))
     }
 }

@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
-use helixflow_actors::{GpuWatch, GroupGrpcService, ShardTable};
+use helixflow_actors::{GpuDiagnostics, GpuWatch, GroupGrpcService, ShardTable};
 use helixflow_env::Env;
 use helixflow_env::net::Listener;
 use helixflow_env::net::grpc::{incoming_by_turns, server};
@@ -62,6 +62,7 @@ pub(crate) struct NodeServices {
     pub(crate) keeper: Arc<WeightKeeper>,
     pub(crate) shard_table: watch::Receiver<ShardTable<NodeShard>>,
     pub(crate) gpus: GpuWatch,
+    pub(crate) gpu_diagnostics: GpuDiagnostics,
     pub(crate) inspection: InspectionGrpcService,
 }
 
@@ -84,7 +85,7 @@ pub(crate) async fn serve(
     services: NodeServices,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let NodeServices { keeper, shard_table, gpus, inspection } = services;
+    let NodeServices { keeper, shard_table, gpus, gpu_diagnostics, inspection } = services;
     let weights = WeightGrpcService::new(&keeper.cache, shard_table.clone());
     let pipeline = PipelineGrpcService { shard_table: shard_table.clone(), gpus: gpus.clone() };
     let pipeline = PipelineServiceServer::new(pipeline)
@@ -96,6 +97,7 @@ pub(crate) async fn serve(
         engines: Arc::clone(&inspection.engines),
         shard_table: shard_table.clone(),
         disk: Arc::clone(&env.disk),
+        gpus: gpu_diagnostics,
     };
 
     let shards = ShardGrpcService {

@@ -1,5 +1,6 @@
 //! Checks a machine against a node's configuration before the node starts. Each check has the credentials of the engines' user.
 
+mod gpu_health;
 mod storage;
 
 use std::ffi::OsStr;
@@ -15,7 +16,7 @@ use rustix::process::{Resource, getrlimit};
 use crate::attached::EngineUser;
 use crate::attached::{INFINIBAND, Interface, try_engines};
 use crate::config::NodeConfig;
-use crate::device::{DriverProgram, Timeouts, probe_drivers};
+use crate::device::{DriverProbe, DriverProgram, Timeouts, probe_drivers};
 use crate::weights::{FetchSettings, HubAccess, hub_access};
 
 /// The device files through which programs reach the drivers of NVIDIA and AMD.
@@ -77,15 +78,17 @@ pub async fn check_machine(
         None
     });
 
-    let (gpus, errors) = probe_drivers(drivers, Timeouts::DEFAULT, config.requires_gpus()).await;
+    let DriverProbe { gpus, readings, errors } =
+        probe_drivers(drivers, Timeouts::DEFAULT, config.requires_gpus()).await;
     let has_nvidia_gpus = gpus.iter().any(|gpu| gpu.kind == DeviceKind::Nvidia);
     let view =
         EngineView { path, user: user.filter(|_| geteuid().is_root()), gpu: gpus.first(), has_nvidia_gpus };
     let started = || config.engines.iter().filter(|engine| engine.address.is_none());
     let on_machine = started().any(|engine| engine.image.is_none());
 
+    let failed_gpus = gpu_health::check(&gpus, readings, config, env, &mut report);
     if started().next().is_some() {
-        check_devices(&gpus, on_machine.then_some(&view), &mut report);
+        check_devices(&gpus, failed_gpus, on_machine.then_some(&view), &mut report);
     }
 
     let installed: Vec<_> =
@@ -138,7 +141,7 @@ fn check_network(config: &NodeConfig, is_service: bool, report: &mut MachineRepo
 }
 
 /// A container gets its devices from its runtime, so `view` is absent if no engine runs outside one.
-fn check_devices(gpus: &[GpuInfo], view: Option<&EngineView<'_>>, report: &mut MachineReport) {
+fn check_devices(gpus: &[GpuInfo], failed: usize, view: Option<&EngineView<'_>>, report: &mut MachineReport) {
     let Some(first) = gpus.first() else { return };
     let files = DEVICE_FILES.iter().map(Path::new).filter(|file| file.exists());
     let closed = view.and_then(|view| {
@@ -154,6 +157,14 @@ fn check_devices(gpus: &[GpuInfo], view: Option<&EngineView<'_>>, report: &mut M
             view.who(),
             file.display()
         )),
+        None if failed > 0 => {
+            report.warnings.push(format!(
+                "driver: only {} of {} × {} can work",
+                gpus.len() - failed,
+                gpus.len(),
+                first.name
+            ));
+        }
         None if gpus.iter().all(|gpu| gpu.name == first.name) => {
             report.passed.push(format!("driver: {} × {}", gpus.len(), first.name));
         }

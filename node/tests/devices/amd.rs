@@ -158,6 +158,7 @@ fn healthy() -> GpuReading {
         remapping: SensorValue::Unsupported,
         pcie: SensorValue::Live(PcieLink { generation: 5, width: 16, replays: 4 }),
         recovery: RecoveryAction::None,
+        hardware: Default::default(),
         faults: Vec::new(),
         devices: vec![DeviceReading {
             device: DeviceId::new("amd-7f3cde1a90b2").expect("a valid id"),

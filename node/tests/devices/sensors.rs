@@ -1,8 +1,10 @@
 //! Tests of NVML readings: a call that fails affects only its own sensor.
 
+use helixflow_control::ReadDepth;
 use helixflow_model::{
-    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, GpuLimits, GpuReading, MegaHertz, MilliCelsius,
-    MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
+    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, GpuLimits, GpuReading, HardwareHealth,
+    MegaHertz, MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping,
+    SensorValue,
 };
 use serde_json::{Value, json};
 
@@ -58,6 +60,7 @@ fn healthy() -> GpuReading {
         remapping: SensorValue::Live(RowRemapping { corrected: 1, ..RowRemapping::default() }),
         pcie: SensorValue::Live(PcieLink { generation: 5, width: 16, replays: 2 }),
         recovery: RecoveryAction::None,
+        hardware: HardwareHealth { contains_errors: true, ..HardwareHealth::default() },
         faults: Vec::new(),
         devices: vec![DeviceReading {
             device: DeviceId::new("GPU-0").expect("a valid id"),
@@ -110,16 +113,14 @@ async fn a_driver_needs_either_the_deprecated_calls_or_their_successors() {
 }
 
 #[tokio::test]
-async fn limits_relative_to_the_margin_give_the_same_temperatures() {
+async fn no_temperature_limit_is_inferred_from_the_margin() {
     let withdrawn = json!({ "errors": { "nvmlDeviceGetTemperatureThreshold": NOT_SUPPORTED } });
     let zero = json!({ "threshold0": 0, "threshold1": 0, "threshold2": 0, "threshold3": 0 });
     for gpu in [withdrawn, zero] {
         let machine = Machine::new(json!([gpu]));
         let hardware = machine.hardware().await;
         let limits = hardware.gpus()[0].info().limits;
-        let temperatures = [limits.operating, limits.slowdown, limits.shutdown];
-        assert_eq!(temperatures, [87_000, 89_000, 92_000].map(|limit| Some(MilliCelsius(limit))));
-        assert_eq!(limits.memory, None, "the default for memory applies");
+        assert_eq!([limits.operating, limits.slowdown, limits.shutdown, limits.memory], [None; 4]);
     }
 }
 
@@ -211,6 +212,48 @@ async fn a_lost_gpu_gives_missing_sensors_and_no_error() {
 
     machine.change(0, "errors", json!({}));
     assert_eq!(read(&gpus[0]).await.expect("a reading"), healthy(), "it is back");
+}
+
+#[tokio::test]
+async fn only_a_gpu_whose_own_calls_say_so_is_lost() {
+    const GPU_IS_LOST: u32 = 15;
+
+    let machine = Machine::new(json!([{}]));
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
+    read(gpu).await.expect("a reading");
+
+    let lookup = "nvmlDeviceGetHandleByUUID";
+    let own_call = "nvmlDeviceGetTemperatureV";
+    for (calls, expected) in
+        [(vec![lookup], false), (vec![own_call], true), (vec![lookup, own_call], true), (vec![], false)]
+    {
+        machine.change(0, "errors", calls.iter().map(|call| (*call, GPU_IS_LOST)).collect());
+        assert_eq!(read(gpu).await.expect("a reading").hardware.is_lost, expected, "{calls:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_reading_of_the_sensors_repeats_the_last_counters() {
+    let machine = Machine::new(json!([{}]));
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
+    assert_eq!(
+        gpu.read_to(ReadDepth::Sensors).await.expect("a reading"),
+        healthy(),
+        "the first reading is whole"
+    );
+
+    machine.change(0, "recovery_action", json!(1));
+    machine.change(0, "temperature0", json!(70));
+    let warmer = GpuReading { core: SensorValue::Live(MilliCelsius(70_000)), ..healthy() };
+    assert_eq!(gpu.read_to(ReadDepth::Sensors).await.expect("a reading"), warmer);
+
+    let expected = GpuReading { recovery: RecoveryAction::Reset, ..warmer };
+    assert_eq!(gpu.read_to(ReadDepth::Counters).await.expect("a reading"), expected);
+
+    machine.change(0, "errors", json!({ "nvmlDeviceGetFieldValues:230": UNKNOWN }));
+    assert_eq!(read(gpu).await.expect("a reading"), expected, "a call that fails does not end the demand");
 }
 
 #[tokio::test]

@@ -77,13 +77,12 @@ pub enum SchedulingState {
     #[default]
     #[serde(rename = "full")]
     Active,
-    /// Back from quarantine: like cordoned, but critical heat, or a fault that would drain another GPU, quarantines it
-    /// again.
+    /// Back from quarantine: like cordoned, until the GPU has worked for a while.
     Probation,
     /// It serves its shards, but gets no new ones.
     #[serde(rename = "no-new-shards")]
     Cordoned,
-    /// Its shards move to other GPUs; it gets requests only when no other replica can serve them.
+    /// Its shards move to other GPUs; it gets only the requests that would otherwise fail or queue.
     #[serde(rename = "drain")]
     Draining,
     /// No work.

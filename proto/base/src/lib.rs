@@ -31,7 +31,8 @@ pub use load_report::LoadReport;
 pub use model_task::ModelTask;
 pub use quantization::Quantization;
 pub use reading::{
-    DeviceReading, EccErrors, FaultEvent, GpuReading, Partition, PcieLink, RecoveryAction, RowRemapping,
+    DeviceReading, EccErrors, FabricHealth, FaultEvent, GpuReading, HardwareHealth, Partition, PcieLink,
+    RecoveryAction, RowRemapping,
 };
 pub use sampling::{
     FinishReason, HEARTBEAT_INTERVAL, InvalidSampling, MAX_CHOICES, MAX_LOGPROBS, MAX_STOP_BYTES,

@@ -11,7 +11,7 @@ pub struct GpuReading {
     pub core: SensorValue<MilliCelsius>,
     /// Temperature of the memory.
     pub memory: SensorValue<MilliCelsius>,
-    /// Degrees below the hardware slowdown, as the driver reports it.
+    /// Degrees left until the firmware lowers the clock, as the driver reports them. It covers spots that no other sensor sees.
     pub margin: SensorValue<MilliCelsius>,
     /// Power draw at this moment, or the average of about a second where the driver offers nothing else.
     pub power: SensorValue<MilliWatts>,
@@ -35,6 +35,8 @@ pub struct GpuReading {
     pub pcie: SensorValue<PcieLink>,
     /// What the GPU needs to recover from its faults. Its node acts on it, so reports leave it out.
     pub recovery: RecoveryAction,
+    /// The health of its hardware and links. Reports leave that out too.
+    pub hardware: HardwareHealth,
     /// Fault events since the last reading, one entry for each code.
     pub faults: Vec<FaultEvent>,
     /// The readings of the devices on the GPU.
@@ -107,6 +109,34 @@ pub enum RecoveryAction {
     Drain,
     /// A reset of the GPU or its machine, without which it cannot work.
     Reset,
+}
+
+/// The driver's view of a GPU's hardware and of its links to other GPUs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HardwareHealth {
+    /// Whether the driver calls the GPU lost.
+    pub is_lost: bool,
+    /// Whether an uncorrected memory error costs only the application that it hits.
+    pub contains_errors: bool,
+    /// Whether its SRAM has had more uncorrected errors than its maker accepts.
+    pub exceeds_sram_threshold: bool,
+    /// The number of active NVLinks; `None` if it is unknown, or the GPU has none.
+    pub nvlinks: Option<u8>,
+    /// Its connection to the NVSwitches.
+    pub fabric: FabricHealth,
+}
+
+/// The health of a GPU's connection to the NVSwitches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FabricHealth {
+    /// The driver reports no fault, or the GPU has no fabric.
+    #[default]
+    Healthy,
+    /// The fabric works with less bandwidth.
+    Degraded,
+    /// The GPU is not registered with the fabric, or its routes are broken.
+    Failed,
 }
 
 /// The PCIe link to the machine.

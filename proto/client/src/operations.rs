@@ -9,9 +9,9 @@ use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
     CheckReplicasRequest, DescribeProcessRequest, Duty, Fence, KillEngineRequest, LiftBlocksRequest,
     ListBlocksRequest, ListEventsRequest, ListEventsResponse, ListRestartsRequest, LogBatch, NodeWeights,
-    ProcessDescription, ReadLogsRequest, RemoveNodeRequest, ReplicaCheck, RequestBlock, RestartModelRequest,
-    SetPowerBudgetsRequest, SetSchedulingRequest, TestNotificationsRequest, TestNotificationsResponse,
-    WeightsRequest,
+    ProcessDescription, ReadGpuRecordingRequest, ReadLogsRequest, RecheckGpusRequest, RecheckGpusResponse,
+    RemoveNodeRequest, ReplicaCheck, RequestBlock, RestartModelRequest, SetPowerBudgetsRequest,
+    SetSchedulingRequest, TestNotificationsRequest, TestNotificationsResponse, WeightsRequest,
 };
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -21,6 +21,8 @@ use crate::{Client, ClientError};
 
 /// The two minutes in which a coordinator ends the checks of replicas, and a margin.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(135);
+/// The most pages of a GPU's recording: twice as many as a node keeps.
+const MAX_RECORDING_PAGES: usize = 64;
 
 impl Client {
     /// Returns the most recent events whose serial number is higher than `after`, the oldest first.
@@ -47,6 +49,36 @@ impl Client {
     pub async fn kill_engine(&self, replica: u64) -> Result<(), ClientError> {
         let call = async |channel, request| OperationsServiceClient::new(channel).kill_engine(request).await;
         self.call(KillEngineRequest { replica }, CallKind::UnnumberedWrite, call).await.map(drop)
+    }
+
+    /// Has a node read the health of one GPU or of all again. Each returns to service unless the driver still reports a fault.
+    pub async fn recheck_gpus(
+        &self,
+        node: u64,
+        gpu: Option<String>,
+    ) -> Result<RecheckGpusResponse, ClientError> {
+        let request = RecheckGpusRequest { node, gpu: gpu.unwrap_or_default() };
+        let call = async |channel, request| OperationsServiceClient::new(channel).recheck_gpus(request).await;
+        Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0)
+    }
+
+    /// Returns a GPU's readings of the last ten minutes with its node's decisions, as JSON lines.
+    pub async fn gpu_recording(&self, node: u64, gpu: &str) -> Result<String, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).read_gpu_recording(request).await;
+        let mut text = String::new();
+        let mut start = 0;
+
+        for _ in 0..MAX_RECORDING_PAGES {
+            let request = ReadGpuRecordingRequest { node, gpu: gpu.to_owned(), start };
+            let (page, _) = self.call(request, CallKind::ReadOnly, call).await?;
+            text.push_str(&page.text);
+
+            let Some(next) = page.next else { break };
+            start = next;
+        }
+
+        Ok(text)
     }
 
     /// Has the coordinator that answers send a test message to each of its webhooks, and ping its heartbeat URL.

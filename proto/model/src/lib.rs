@@ -11,6 +11,7 @@ mod deprecated;
 mod engine_version;
 mod features;
 mod fixtures;
+mod gpu_finding;
 mod gpu_request;
 mod gpu_sizing;
 mod handover;
@@ -34,6 +35,7 @@ mod requirements;
 mod shape;
 mod standby;
 mod stop_evidence;
+mod xid;
 
 pub use adapter::{AdapterFailure, AdapterLoad, AdapterTraits, AdapterWeights, LoraLimits};
 pub use backoff::Backoff;
@@ -49,6 +51,7 @@ pub use deprecated::{
 };
 pub use engine_version::EngineVersion;
 pub use features::{Capabilities, Conflict, Feature};
+pub use gpu_finding::{GpuCause, GpuCauseKind, GpuFinding};
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
 pub use gpu_sizing::{AdapterLayout, CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
 pub use handover::HandoverProgress;
@@ -79,3 +82,4 @@ pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use shape::{ParallelismRequest, ReplicaShape};
 pub use standby::{Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};
 pub use stop_evidence::StopEvidence;
+pub use xid::{FaultAction, xid};

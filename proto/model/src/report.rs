@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AdapterFailure, AdapterLoad, CacheReport, DataRank, HandoverProgress};
 use crate::{
-    Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
-    ModelId, NodeId, NumericsClass, Permille, Region, ReplicaRole, SchedulingState, ShardPhase,
+    Band, Bytes, ClockControl, Epoch, Fence, GpuFinding, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz,
+    MilliCelsius, ModelId, NodeId, NumericsClass, Permille, Region, ReplicaRole, SchedulingState, ShardPhase,
     StandbyReport, WeightsId, Zone,
 };
 
@@ -46,6 +46,9 @@ pub struct GpuAssessment {
     /// Whether a process that the node has not started fills its memory. It is then cordoned.
     #[serde(default)]
     pub is_occupied: bool,
+    /// The reason for the scheduling state, or a recent harmless event. A node of an earlier release reports none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub finding: Option<GpuFinding>,
 }
 
 /// The requests that a replica has ended since it was assigned to its node. Invalid ones do not count.

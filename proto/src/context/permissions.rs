@@ -39,7 +39,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 46] = [
+const TABLE: [Row; 47] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "CountTokens", "ListModels", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -75,10 +75,11 @@ const TABLE: [Row; 46] = [
     row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "SetPowerBudgets", "ListWeights", "FetchWeights", "PruneWeights"]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles", "DescribeProcess", "KillEngine", "TestNotifications"]),
     row("helixflow.v1.OperationsService", &[Operator], &["StopUnknownEngines", "ListBlocks", "LiftBlocks", "RestartModel", "ListRestarts", "CheckReplicas"]),
+    row("helixflow.v1.OperationsService", &[Operator], &["RecheckGpus", "ReadGpuRecording"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage", "DescribeHealth"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
-    row("helixflow.v1.NodeDiagnosticsService", &[Coordinator], &["Describe", "KillEngine"]),
+    row("helixflow.v1.NodeDiagnosticsService", &[Coordinator], &["Describe", "KillEngine", "RecheckGpus", "ReadGpuRecording"]),
     row("helixflow.v1.ModelService", &[Operator], &["Describe"]),
     row("helixflow.v1.DeploymentService", &[Operator], &["ApplyDeployments", "ListDeployments", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
     row("helixflow.v1.ConsoleService", &[Operator], &["CreateSignInLink", "ListPeople", "RevokePerson"]),

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
-    MegaHertz, MilliCelsius, MilliWatts, Permille, SchedulingState,
+    Band, ClockControl, DeviceKind, GpuAssessment, GpuCause, GpuCauseKind, GpuFinding, GpuId, GpuInfo,
+    GpuLimits, GpuReading, GpuReport, MegaHertz, MilliCelsius, MilliWatts, Permille, SchedulingState,
+    UnixMillis,
 };
 
 use super::InvalidMessage;
@@ -103,6 +104,7 @@ impl From<GpuAssessment> for v1::BoardStanding {
             speed_permille: assessment.speed.0.into(),
             weight_permille: assessment.weight.0.into(),
             occupied: assessment.is_occupied,
+            finding: assessment.finding.map(Into::into),
         }
     }
 }
@@ -121,7 +123,30 @@ impl TryFrom<v1::BoardStanding> for GpuAssessment {
             speed: permille("speed_permille", wire.speed_permille)?,
             weight: permille("weight_permille", wire.weight_permille)?,
             is_occupied: wire.occupied,
+            finding: wire.finding.map(Into::into),
         })
+    }
+}
+
+impl From<GpuFinding> for v1::GpuFinding {
+    fn from(GpuFinding { cause, since, is_over }: GpuFinding) -> Self {
+        Self {
+            kind: v1::GpuCauseKind::from(cause.kind).into(),
+            value: cause.value,
+            expected: cause.expected,
+            since_unix_ms: since.0,
+            over: is_over,
+        }
+    }
+}
+
+impl From<v1::GpuFinding> for GpuFinding {
+    fn from(wire: v1::GpuFinding) -> Self {
+        // A cause of a later release must not invalidate the node's report.
+        let kind = wire.kind().try_into().unwrap_or(GpuCauseKind::Unknown);
+        let cause = GpuCause { kind, value: wire.value, expected: wire.expected };
+
+        Self { cause, since: UnixMillis(wire.since_unix_ms), is_over: wire.over }
     }
 }
 
@@ -131,6 +156,14 @@ convert_enums! {
     SchedulingState = Duty, "duty": Active = Full, Probation = Probation, Cordoned = NoNewShards, Draining = Drain,
         Quarantined = Quarantine;
     ClockControl = ClockControl, "control": MonitorOnly = MonitorOnly, Governed = Governed, Foreign = Foreign;
+    GpuCauseKind = GpuCauseKind, "kind": Unknown = Unknown, HarmlessXid = HarmlessXid, Hot = Hot,
+        Overheated = Overheated, SensorFailed = SensorFailed, FabricDegraded = FabricDegraded,
+        PcieReplays = PcieReplays, NarrowPcie = NarrowPcie, NvLinksDown = NvLinksDown,
+        FabricFailed = FabricFailed, SlowClock = SlowClock, PowerBrake = PowerBrake,
+        RepeatedXid = RepeatedXid, CorrectedErrors = CorrectedErrors, ContainedError = ContainedError,
+        RepeatedContainedError = RepeatedContainedError, Unresponsive = Unresponsive,
+        UncorrectedErrors = UncorrectedErrors, RecoveryDemanded = RecoveryDemanded, Lost = Lost, Xid = Xid,
+        SramErrors = SramErrors, RowRemappingFailed = RowRemappingFailed;
 }
 
 #[cfg(test)]
@@ -184,6 +217,11 @@ mod tests {
                 speed: Permille(900),
                 weight: Permille(1000),
                 is_occupied: false,
+                finding: Some(GpuFinding {
+                    cause: GpuCause { kind: GpuCauseKind::SlowClock, value: 120, expected: 1980 },
+                    since: UnixMillis(7),
+                    is_over: true,
+                }),
             },
         }
     }
@@ -191,6 +229,12 @@ mod tests {
     #[test]
     fn a_gpu_is_the_same_after_conversion_to_a_message_and_back() {
         assert_eq!(GpuReport::try_from(v1::BoardReport::from(report())), Ok(report()));
+    }
+
+    #[test]
+    fn a_cause_of_a_later_release_is_unknown_but_valid() {
+        let finding = GpuFinding::from(v1::GpuFinding { kind: 999, ..Default::default() });
+        assert_eq!(finding.cause.kind, GpuCauseKind::Unknown);
     }
 
     #[test]

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, FaultEvent, GpuReading, MegaHertz, MilliCelsius,
-    MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
+    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, FaultEvent, GpuReading, HardwareHealth,
+    MegaHertz, MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping,
+    SensorValue,
 };
 
 use super::InvalidMessage;
@@ -108,6 +109,7 @@ impl TryFrom<v1::BoardReading> for GpuReading {
             remapping: listed.read(Sensor::Remapping, wire.remapping).map(Into::into),
             pcie: listed.read(Sensor::Pcie, pcie),
             recovery: RecoveryAction::None,
+            hardware: HardwareHealth::default(),
             faults: wire.faults.into_iter().map(Into::into).collect(),
             devices: wire.devices.into_iter().map(DeviceReading::try_from).collect::<Result<_, _>>()?,
         })

@@ -2,7 +2,9 @@
 //!
 //! Names are those of `helixflow_model`. A value of another version that this build does not know is "unknown".
 
-use helixflow_model::{Band, Bytes, ClockControl, ClockReasons, DeviceKind, SchedulingState};
+use helixflow_model::{
+    Band, Bytes, ClockControl, ClockReasons, DeviceKind, GpuCauseKind, GpuFinding, SchedulingState,
+};
 use serde::Serialize;
 
 use crate::v1::{self, Partition, Sensor};
@@ -19,7 +21,7 @@ pub struct ShownGpu {
     pub kind: &'static str,
     pub temperature_celsius: Option<f64>,
     pub memory_temperature_celsius: Option<f64>,
-    /// Degrees to the hardware slowdown, as reported by the driver.
+    /// Degrees left until the firmware lowers the clock, as reported by the driver.
     pub margin_celsius: Option<f64>,
     pub power_watts: Option<f64>,
     pub power_limit_watts: Option<f64>,
@@ -44,6 +46,8 @@ pub struct ShownGpu {
     pub band: &'static str,
     #[serde(rename = "duty")]
     pub scheduling: &'static str,
+    /// The reason for that state, or a recent harmless event; null if there is none.
+    pub finding: Option<ShownFinding>,
     /// Who controls the clock; "monitor-only" leaves it to the firmware.
     pub clock_control: &'static str,
     /// The governor's clock limit; null when there is none.
@@ -64,6 +68,27 @@ pub struct ShownGpu {
     pub memory_total_bytes: Option<u64>,
     pub memory_used_bytes: Option<u64>,
     pub devices: Vec<ShownDevice>,
+}
+
+/// The reason for a GPU's scheduling state.
+#[derive(Debug, Serialize)]
+pub struct ShownFinding {
+    pub kind: GpuCauseKind,
+    pub cause: String,
+    pub since_unix_ms: u64,
+    /// Whether the cause has ended, so that the GPU is on its way back to service.
+    pub over: bool,
+}
+
+impl From<GpuFinding> for ShownFinding {
+    fn from(finding: GpuFinding) -> Self {
+        Self {
+            kind: finding.cause.kind,
+            cause: finding.to_string(),
+            since_unix_ms: finding.since.0,
+            over: finding.is_over,
+        }
+    }
 }
 
 /// The limits of a GPU; null if the driver does not report them.
@@ -118,6 +143,7 @@ impl ShownGpu {
             limits: wire.limits.unwrap_or_default().into(),
             band: Band::try_from(assessment.band()).map_or(UNKNOWN, Band::as_str),
             scheduling: SchedulingState::try_from(assessment.duty()).map_or(UNKNOWN, SchedulingState::as_str),
+            finding: assessment.finding.map(|finding| GpuFinding::from(finding).into()),
             clock_control: ClockControl::try_from(assessment.control()).map_or(UNKNOWN, ClockControl::as_str),
             target_clock_mhz: assessment.target_clock_mhz,
             forecast_celsius: assessment.forecast_millicelsius.map(degrees),
@@ -219,6 +245,11 @@ impl ShownGpu {
         (self.scheduling != "full").then_some(self.scheduling)
     }
 
+    /// Whether the GPU gets no work at all.
+    pub fn is_quarantined(&self) -> bool {
+        self.scheduling == SchedulingState::Quarantined.as_str()
+    }
+
     /// The reasons that limit the clock, except idleness.
     pub fn limiting_reasons(&self) -> impl Iterator<Item = &'static str> {
         self.reasons.iter().flatten().copied().filter(|reason| *reason != "idle")
@@ -234,6 +265,7 @@ impl ShownGpu {
     /// Short notes on everything unusual, the most important first.
     pub fn notes(&self) -> Vec<String> {
         let mut notes: Vec<String> = self.scheduling_restriction().into_iter().map(str::to_owned).collect();
+        notes.extend(self.finding.as_ref().map(|finding| finding.cause.clone()));
         notes.extend(self.occupation());
 
         let reasons: Vec<&str> = self.limiting_reasons().collect();

@@ -57,6 +57,7 @@ mod failures_are_explained;
 mod features_work_in_pairs;
 mod folders_of_earlier_releases_are_verified;
 mod generated_clients_work;
+mod gpu_faults_keep_their_cause;
 mod gpus_answer_as_cpus_do;
 mod groups_start_and_fail_together;
 mod hostile_repositories_end_no_node;

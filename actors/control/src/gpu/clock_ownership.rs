@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use helixflow_model::{Backoff, ClockControl, ClockReasons, GpuReading, MegaHertz};
+use serde::{Deserialize, Serialize};
 
 /// How long a new order takes to become visible, including the time over which drivers average the clock.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
@@ -31,7 +32,8 @@ const BUSY: u16 = 200;
 const RETRY: Backoff = Backoff { first: Duration::from_secs(3600), longest: Duration::from_secs(24 * 3600) };
 
 /// How a clock limit is enforced on a GPU.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum ClockLimitMethod {
     /// Its clock is locked, which is visible in every reading.
     #[default]

@@ -1,14 +1,13 @@
 //! The GPU health state machine: active, cordoned, draining, quarantined, probation, and back to active.
 //!
-//! A GPU degrades immediately to the required state, and recovers one state at a time after a quiet period. It leaves
-//! quarantine through probation alone, and each quarantine is longer than the one before until a day passes without
-//! one. Missing readings prove nothing: they neither count as quiet nor end a quiet period. A GPU that has permanently
-//! lost a sensor stays drained or quarantined until its node restarts: the new process treats it as a GPU without that
-//! sensor.
+//! A GPU degrades immediately to the required state, and recovers one state at a time after a quiet period. Each quarantine is longer
+//! than the one before until a day passes without one. Heat never quarantines: the hardware protects itself, and a slow replica is
+//! better than none. Missing readings prove nothing: they neither count as quiet nor end a quiet period. A GPU that has permanently
+//! lost a sensor stays drained until its node restarts: the new process treats it as a GPU without that sensor.
 
 use std::time::Duration;
 
-use helixflow_model::{Backoff, Band, SchedulingState};
+use helixflow_model::{Backoff, Band, GpuCauseKind, SchedulingState};
 
 use crate::condition_timer::ConditionTimer;
 
@@ -20,9 +19,6 @@ const BLIND_DRAINS: Duration = Duration::from_secs(300);
 
 /// Critical for this long although no new work comes: the running shards must leave too.
 const CRITICAL_DRAINS: Duration = Duration::from_secs(30);
-
-/// Critical for this long although the GPU drains: the cooling has failed.
-const CRITICAL_QUARANTINES: Duration = Duration::from_secs(120);
 
 /// A cordoned or draining GPU gets better after this time without a reason for its state.
 const QUIET_TIME: Duration = Duration::from_secs(60);
@@ -37,10 +33,7 @@ const FORGIVEN_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Probation, counted without trouble. Heat under load is no trouble: the GPU gets no further shard meanwhile anyway.
 const PROBATION: Duration = Duration::from_secs(300);
 
-/// The required state from which a GPU stays in quarantine, or returns there from probation.
-const TROUBLE: SchedulingState = SchedulingState::Draining;
-
-/// What the health of a GPU depends on.
+/// The inputs of the state machine.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HealthSignals {
     /// The thermal band.
@@ -69,6 +62,8 @@ pub(super) struct DeviceHealth {
     quarantines: u32,
     /// When the last probation was over.
     last_probation: Duration,
+    /// The state that the last reading has required apart from faults, and the reason.
+    pub(super) condition: Option<(SchedulingState, GpuCauseKind)>,
 }
 
 impl Default for DeviceHealth {
@@ -81,6 +76,7 @@ impl Default for DeviceHealth {
             quiet: ConditionTimer::default(),
             quarantines: 0,
             last_probation: Duration::ZERO,
+            condition: None,
         }
     }
 }
@@ -88,22 +84,26 @@ impl Default for DeviceHealth {
 impl DeviceHealth {
     /// Returns the scheduling state after a reading.
     pub(super) fn update(&mut self, signals: &HealthSignals) -> SchedulingState {
-        let required = self.required_state(signals);
+        self.condition = self.worst_condition(signals);
+        let required = self.condition.map_or(signals.faults, |(state, _)| state.max(signals.faults));
         let is_cool = signals.band <= Band::Warm;
+
         match self.state {
             SchedulingState::Quarantined => {
-                if self.quiet_time(required < TROUBLE && is_cool, signals)
-                    >= QUARANTINE.pause(self.quarantines + 1)
-                {
+                let quiet_time = self.quiet_time(required < SchedulingState::Quarantined, signals);
+                if quiet_time >= QUARANTINE.pause(self.quarantines + 1) {
                     self.quarantines += 1;
-                    self.enter(SchedulingState::Probation);
+                    self.last_probation = signals.now;
+
+                    let is_urgent = required == SchedulingState::Draining || signals.band == Band::Critical;
+                    self.enter(if is_urgent { required } else { SchedulingState::Probation });
                 }
             }
             SchedulingState::Probation => {
                 self.last_probation = signals.now;
-                if required >= TROUBLE || signals.band == Band::Critical {
-                    self.enter(SchedulingState::Quarantined);
-                } else if self.quiet_time(true, signals) >= PROBATION {
+
+                let is_urgent = required >= SchedulingState::Draining || signals.band == Band::Critical;
+                if is_urgent || self.quiet_time(true, signals) >= PROBATION {
                     self.enter(required);
                 }
             }
@@ -132,27 +132,29 @@ impl DeviceHealth {
         self.state
     }
 
-    fn required_state(&mut self, signals: &HealthSignals) -> SchedulingState {
+    /// Forgets the quarantines and the quiet periods, so that the next reading alone decides the state.
+    pub(super) const fn forgive(&mut self) {
+        self.quarantines = 0;
+        self.enter(SchedulingState::Active);
+    }
+
+    fn worst_condition(&mut self, signals: &HealthSignals) -> Option<(SchedulingState, GpuCauseKind)> {
         let now = signals.now;
         let hot = held_for(&mut self.hot_since, signals.band >= Band::Hot, now);
         let critical = held_for(&mut self.critical_since, signals.band == Band::Critical, now);
         let blind = held_for(&mut self.blind_since, signals.is_blind, now);
-        let after = |held_for: Option<Duration>, least: Duration, state: SchedulingState| match held_for {
-            Some(time) if time >= least => state,
-            _ => SchedulingState::Active,
-        };
 
-        [
-            signals.faults,
-            if signals.is_fenced { SchedulingState::Quarantined } else { SchedulingState::Active },
-            after(critical, CRITICAL_QUARANTINES, SchedulingState::Quarantined),
-            after(critical, CRITICAL_DRAINS, SchedulingState::Draining),
-            after(critical, Duration::ZERO, SchedulingState::Cordoned),
-            after(blind, BLIND_DRAINS, SchedulingState::Draining),
-            after(hot, HOT_CORDONS, SchedulingState::Cordoned),
-        ]
-        .into_iter()
-        .fold(SchedulingState::Active, SchedulingState::max)
+        // A GPU whose temperature is unknown counts as hot.
+        let heat = if signals.is_blind { GpuCauseKind::SensorFailed } else { GpuCauseKind::Hot };
+        let conditions = [
+            (signals.is_fenced, SchedulingState::Quarantined, GpuCauseKind::Unresponsive),
+            (critical >= Some(CRITICAL_DRAINS), SchedulingState::Draining, GpuCauseKind::Overheated),
+            (blind >= Some(BLIND_DRAINS), SchedulingState::Draining, GpuCauseKind::SensorFailed),
+            (critical.is_some(), SchedulingState::Cordoned, GpuCauseKind::Overheated),
+            (hot >= Some(HOT_CORDONS), SchedulingState::Cordoned, heat),
+        ];
+
+        conditions.into_iter().find(|(applies, ..)| *applies).map(|(_, state, kind)| (state, kind))
     }
 
     const fn enter(&mut self, state: SchedulingState) {

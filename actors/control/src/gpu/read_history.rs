@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 /// How long a reading may take. A healthy one takes milliseconds, and this is two intervals of an active GPU, so a
 /// blocked call is noticed within them.
 pub const READING_DEADLINE: Duration = Duration::from_millis(200);
@@ -23,9 +25,11 @@ const LEAST_WEIGHT: u16 = 100;
 const BLIND_AFTER: Duration = Duration::from_secs(3);
 
 /// The state of a GPU's driver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum DriverState {
     /// It reads at least one GPU.
+    #[default]
     Healthy,
     /// It can read none of its GPUs.
     Suspect {

@@ -10,7 +10,7 @@ use crate::condition_timer::ConditionTimer;
 
 /// Degrees from the throttling temperature (see [`super::limit`]) at which a GPU counts as warm, and as hot. The
 /// governor keeps a GPU three degrees below, which is warm; one that its firmware holds at the limit is hot.
-const WARM_AT: f64 = -10.0;
+pub(super) const WARM_AT: f64 = -10.0;
 const HOT_AT: f64 = -1.0;
 
 /// A GPU leaves a band downwards this many degrees below where the band begins: more than a whole-degree sensor's

@@ -47,6 +47,8 @@ pub(super) struct ThermalLimit {
     throttling: f64,
     /// Degrees from `reported` to the critical temperature.
     critical_above: f64,
+    /// Whether the GPU reports no limit, so that `reported` is a default.
+    is_guessed: bool,
 }
 
 impl ThermalLimit {
@@ -63,16 +65,25 @@ impl ThermalLimit {
         let hardware = [slowdown, limits.shutdown.map(super::degrees)].into_iter().flatten();
         let critical_above =
             hardware.map(|at| at - CRITICAL_BEFORE_HARDWARE - throttling).fold(CRITICAL_ABOVE, f64::min);
-        Self::new(throttling, critical_above.max(0.0))
+        Self::new(throttling, critical_above.max(0.0), operating.is_none() && slowdown.is_none())
     }
 
     pub(super) fn memory(limits: GpuLimits, default: f64) -> Self {
-        Self::new(limits.memory.map_or(default, super::degrees), CRITICAL_ABOVE)
+        Self::new(limits.memory.map_or(default, super::degrees), CRITICAL_ABOVE, limits.memory.is_none())
     }
 
-    const fn new(throttling: f64, critical_above: f64) -> Self {
+    const fn new(throttling: f64, critical_above: f64, is_guessed: bool) -> Self {
         let reported = throttling.clamp(LEAST, MOST);
-        Self { reported, throttling: reported, critical_above }
+        Self { reported, throttling: reported, critical_above, is_guessed }
+    }
+
+    /// Returns the temperature at which the driver's margin is zero.
+    pub(super) const fn reported(&self) -> f64 {
+        self.reported
+    }
+
+    pub(super) const fn is_guessed(&self) -> bool {
+        self.is_guessed
     }
 
     /// Returns the throttling temperature.

@@ -69,15 +69,6 @@ const SCATTER_TIME: f64 = 60.0;
 const MAX_SCATTER: f64 = 3.0;
 const INITIAL_SCATTER: f64 = 1.0;
 
-/// The share of a new value by which the limit that the driver's margin refers to is adapted: slowly, since margin and
-/// sensor are rounded separately, by this many degrees.
-const MARGIN_GAIN: f64 = 1.0 / 64.0;
-const MARGIN_ROUNDING: f64 = 2.0;
-
-/// Degrees a second by which that limit falls to a value further below. So the margin overrules a sensor that has
-/// started to read low. 1 K in ten minutes, as learned limits recover.
-const MARGIN_FALL: f64 = 1.0 / 600.0;
-
 /// One thermal zone, its limits and its model.
 #[derive(Clone, Debug)]
 pub(super) struct ThermalZone {
@@ -91,7 +82,7 @@ pub(super) struct ThermalZone {
     lagged: Option<[f64; 3]>,
     /// The last value of the sensor.
     sensor: Option<f64>,
-    /// The last temperature: the sensor's value, or the one derived from the driver's margin if that is hotter.
+    /// The controlled temperature: the limit less the driver's margin, or the sensor's value if that is hotter.
     measured: Option<f64>,
     smoothed: Option<f64>,
     /// The average distance of the readings from the expected temperature, degrees.
@@ -100,9 +91,6 @@ pub(super) struct ThermalZone {
     offset: Option<f64>,
     /// How fast the offset rises, degrees a second; never negative.
     drift: f64,
-    /// The temperature that the driver's margin refers to, learned from margin and sensor.
-    margin_limit: Option<f64>,
-    margin: Option<f64>,
     step: f64,
     average: Average,
 }
@@ -170,8 +158,6 @@ impl ThermalZone {
             scatter: INITIAL_SCATTER,
             offset: None,
             drift: 0.0,
-            margin_limit: None,
-            margin: None,
             step: 0.0,
             average: Average::default(),
         }
@@ -187,11 +173,12 @@ impl ThermalZone {
         };
         self.lagged = Some(lagged);
         self.sensor = sensor.map(|temperature| temperature.clamp(LEAST, MOST));
-        self.margin = margin.map(|margin| margin.clamp(LEAST, MOST));
 
-        // The driver's own margin may include a hotter spot than the sensor.
-        let by_margin = self.margin.zip(self.margin_limit).map(|(margin, limit)| limit - margin);
-        self.measured = [self.sensor, by_margin].into_iter().flatten().reduce(f64::max);
+        // The margin is the truth about the limit: it covers spots that are up to ten degrees hotter than the sensor under load. So it
+        // is not learned, and it replaces a sensor whose limit is only our guess.
+        let by_margin = margin.map(|margin| (self.limit.reported() - margin).clamp(LEAST, MOST));
+        let by_sensor = self.sensor.filter(|_| margin.is_none() || !self.limit.is_guessed());
+        self.measured = by_sensor.into_iter().chain(by_margin).reduce(f64::max);
 
         if let Some(measured) = self.measured {
             let last = self.smoothed.unwrap_or(measured);
@@ -256,6 +243,16 @@ impl ThermalZone {
         Some(temperatures.fold(f64::NEG_INFINITY, f64::max).clamp(LEAST, MOST))
     }
 
+    /// Returns that forecast as the sensor would show it.
+    pub(super) fn sensor_forecast(&self, watts: f64) -> Option<f64> {
+        let hidden = self.measured.zip(self.sensor).map_or(0.0, |(measured, sensor)| measured - sensor);
+        Some((self.forecast(watts)? - hidden).clamp(LEAST, MOST))
+    }
+
+    pub(super) const fn has_guessed_limit(&self) -> bool {
+        self.limit.is_guessed()
+    }
+
     /// Returns the most power that keeps every forecast `margin` degrees, and the scatter of the readings, below the
     /// throttling temperature; infinite where the temperature is unknown.
     pub(super) fn power_budget(&self, margin: f64) -> f64 {
@@ -276,9 +273,9 @@ impl ThermalZone {
         (headroom + lagging) / resistances.iter().sum::<f64>()
     }
 
-    /// Returns the degrees from the forecast to the throttling temperature.
+    /// Returns the degrees from the forecast to the throttling temperature. Cooling that a lower clock only promises does not count.
     pub(super) fn headroom(&self, watts: f64) -> Option<f64> {
-        Some(self.limit.throttling() - self.forecast(watts)?)
+        Some(self.limit.throttling() - self.forecast(watts)?.max(self.band_temperature()))
     }
 
     /// Returns the thermal resistance of each lag that is visible at the horizon, kelvin a watt.
@@ -293,18 +290,7 @@ impl ThermalZone {
         let Some((measured, lagged)) = self.measured.zip(self.lagged) else { return };
         self.limit.learn(measured, is_onset, self.step);
         self.learn_scatter(measured);
-        self.learn_margin_limit();
         self.learn_model(measured, &lagged);
-    }
-
-    fn learn_margin_limit(&mut self) {
-        let Some((sensor, margin)) = self.sensor.zip(self.margin) else { return };
-        let limit = sensor + margin;
-        let last = self.margin_limit.unwrap_or(limit);
-        let difference = limit - last;
-        let change =
-            if difference < -MARGIN_ROUNDING { -MARGIN_FALL * self.step } else { difference * MARGIN_GAIN };
-        self.margin_limit = Some(last + change);
     }
 
     fn learn_scatter(&mut self, measured: f64) {

@@ -65,6 +65,7 @@ fn readings() -> impl Strategy<Value = GpuReading> {
                 }),
                 pcie: SensorValue::Live(PcieLink { generation: 5, width: 16, replays }),
                 recovery: RecoveryAction::default(),
+                hardware: Default::default(),
                 faults,
                 devices: Vec::new(),
             }

@@ -4,10 +4,14 @@
 
 mod clock;
 mod extremes;
+mod findings;
+mod h100;
 mod heat;
+mod margin;
 mod missing_readings;
 mod monotony;
 mod plant;
 mod read_interval;
 mod rig;
 mod sensor_faults;
+mod stragglers;

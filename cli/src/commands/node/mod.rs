@@ -2,6 +2,7 @@
 
 mod inspect;
 mod maintenance;
+mod recheck;
 mod remove;
 mod tree;
 
@@ -46,6 +47,8 @@ pub(crate) enum Command {
     },
     /// Mark nodes as schedulable again
     Uncordon(maintenance::Args),
+    /// Read the health of a node's GPUs again, and return those to service whose fault the driver no longer reports
+    Recheck(recheck::Args),
     /// Remove stopped or dead nodes from the cluster, and revoke their certificates
     Remove(remove::Args),
     /// Stop the engines that a dead node has left running on this machine
@@ -93,6 +96,7 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Inspect(args) => inspect::run(&args),
         Command::Cordon(args) => maintenance::run(&args, Duty::NoNewShards, false),
         Command::Drain { args, force } => maintenance::run(&args, Duty::Drain, force),
+        Command::Recheck(args) => recheck::run(&args),
         Command::Remove(args) => remove::run(&args),
         Command::Uncordon(args) => maintenance::run(&args, Duty::Full, false),
         Command::StopEngines(args) => stop_engines(&args),

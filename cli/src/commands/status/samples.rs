@@ -53,6 +53,7 @@ pub(crate) fn hot_gpu() -> BoardReport {
             speed_permille: 820,
             weight_permille: 1000,
             occupied: false,
+            finding: None,
         }),
     }
 }
@@ -76,6 +77,7 @@ pub(crate) fn cool_gpu(gpu: &str, millicelsius: i32) -> BoardReport {
             speed_permille: 1000,
             weight_permille: 1000,
             occupied: false,
+            finding: None,
             ..Default::default()
         }),
         ..Default::default()
@@ -175,7 +177,7 @@ pub(crate) fn servers() -> StatusResponse {
 
     let placed = |node: &NodeStatus| {
         let parts = vec![v1::PlacedPart { node: node.node, ..Default::default() }];
-        let placed = move |fence| v1::PlacedReplica { fence, parts: parts.clone(), reason: String::new() };
+        let placed = move |fence| v1::PlacedReplica { fence, parts: parts.clone(), ..Default::default() };
         node.replicas.iter().map(|replica| replica.fence).map(placed).collect::<Vec<_>>()
     };
 

@@ -195,13 +195,19 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
     table
 }
 
-/// Whether every node of a replica reports it ready.
+/// Whether a replica can get requests: it is in the routing, and every node reports it ready on GPUs that work.
 fn is_ready(status: &ShownStatus, placed: &PlacedReplica) -> bool {
-    let is = |replica: &ShownReplica| {
-        (replica.id, replica.generation, replica.phase) == (placed.id, placed.generation, "ready")
+    let is_ready_on = |node: &ShownNode| {
+        let is_quarantined = |id: &String| node.gpus.iter().any(|gpu| gpu.id == *id && gpu.is_quarantined());
+
+        node.replicas.iter().any(|replica| {
+            (replica.id, replica.generation, replica.phase) == (placed.id, placed.generation, "ready")
+                && !replica.gpus.iter().any(is_quarantined)
+        })
     };
+
     let node = |id: &u64| status.nodes.iter().find(|node| node.id == *id);
-    placed.nodes.iter().all(|id| node(id).is_some_and(|node| node.replicas.iter().any(is)))
+    !placed.withdrawn && placed.nodes.iter().all(|id| node(id).is_some_and(is_ready_on))
 }
 
 /// Which requests the version gets, unless it gets all that no newer version takes, and where it may run.

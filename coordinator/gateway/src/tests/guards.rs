@@ -88,7 +88,7 @@ const TABLE: [(&str, Kind, &[&str]); 35] = [
     ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
     ("/helixflow.v1.OperationsService/", Kind::ClusterView, &["ListEvents"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "SetPowerBudgets", "DescribeStorage", "ListUnreadyModels"]),
-    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListWeights", "FetchWeights", "PruneWeights", "DescribeProcess", "KillEngine"]),
+    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListWeights", "FetchWeights", "PruneWeights", "DescribeProcess", "KillEngine", "RecheckGpus", "ReadGpuRecording"]),
     ("/helixflow.v1.TelemetryService/", Kind::Cluster, &["Report"]),
     ("POST ", Kind::Work, &ALIASES),
     ("GET ", Kind::Public, &PROBES),

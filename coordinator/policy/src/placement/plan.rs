@@ -192,7 +192,8 @@ pub enum ShortfallReason {
     NeedsCpu,
     /// The remaining nodes are hot, or accept no shards.
     #[error(
-        "every other suitable live node is hot, cordoned or draining: wait until one has cooled, or start more nodes"
+        "every other suitable live node is cordoned or draining, or has a hot or faulty GPU: `helixflow status` names \
+         the cause; mend that, or start more nodes"
     )]
     TooHot,
     /// The model has parallel sizes, with which the remaining nodes cannot start its engine.

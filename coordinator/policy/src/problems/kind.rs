@@ -62,6 +62,19 @@ pub enum ProblemKind {
     /// Advice. A node was restarted with other settings for an engine, or with a release that ships other ones. The engine keeps running
     /// with the old settings, since its start may take long. Next step: at a quiet time, run `helixflow model restart MODEL`.
     EngineAwaitsRestart,
+    /// A GPU cannot compute, or may compute wrongly, so it is quarantined. Its replicas get no requests, and move if there is room. This is
+    /// notified at once. Next step: do what the problem names, which is mostly a reset of the GPU or a reboot. If the GPU then stays out,
+    /// run `helixflow node recheck NODE`.
+    GpuFailed,
+    /// A GPU works, but is far slower than the others, has broken links, or has had errors. Its replicas keep serving, and those on a
+    /// draining GPU move if there is room. Next step: do what the problem names, and then run `helixflow node recheck NODE`.
+    GpuSuspect,
+    /// A GPU is beyond its temperature limit. Its replicas get requests only if no other one can answer, and move if there is room. This is
+    /// notified after five minutes. Next step: check the machine's fans and the temperature of its air.
+    GpuOverheated,
+    /// Advice. A GPU has had a harmless Xid within the last hour, stays close to its temperature limit, or is on its way back to service.
+    /// Next step: none is needed. `helixflow node recheck NODE` clears the notice if its cause has ended.
+    GpuNotice,
     /// A node has not reported for a whole lease. A node that an admin has drained may be off. Its engines may still be healthy, so its
     /// models displace others only after five minutes, or after their measured start. Next step: start the machine and its
     /// node, and check its network. If it will stay away, `helixflow node drain NODE --force` ends that wait. If it is gone for good, run
@@ -171,6 +184,7 @@ impl ProblemKind {
             | Self::SplitCluster => ProblemSeverity::Critical,
             Self::CacheTooSmall
             | Self::EngineAwaitsRestart
+            | Self::GpuNotice
             | Self::EvenVoters
             | Self::QuorumInOneRegion
             | Self::PlanUnknown
@@ -184,9 +198,9 @@ impl ProblemKind {
     /// Returns how long such a problem lasts before it is notified, in multiples of the configured delay.
     pub(super) const fn delays(self) -> u32 {
         match self {
-            Self::EngineCrashed => 0,
+            Self::EngineCrashed | Self::GpuFailed => 0,
             // Heat and busy disks often pass by themselves.
-            Self::ReplicaNotRouted | Self::DiskSlow => 5,
+            Self::ReplicaNotRouted | Self::GpuOverheated | Self::DiskSlow => 5,
             // These are also a part of routine work, such as rebooting the machines in turn.
             Self::CoordinatorDown
             | Self::PowerBudgetNotMet

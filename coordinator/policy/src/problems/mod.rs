@@ -13,6 +13,7 @@
 //! clocks         rules for wrong clocks
 //! recovery       rules for restored clusters
 //! nodes          rules for nodes and regions
+//! gpus           rules for failed and suspect GPUs
 //! availability   rules for outages and stalls
 //! deployments    rules for recorded failures
 //! verdicts       rules for wrong or slow replicas
@@ -26,6 +27,7 @@ mod certificates;
 mod clocks;
 mod coordinators;
 mod deployments;
+mod gpus;
 mod history;
 mod inputs;
 mod kind;
@@ -59,6 +61,7 @@ pub fn find_problems(inputs: &ProblemInputs<'_>, history: &FleetHistory) -> Vec<
         clocks::problems(inputs),
         recovery::problems(inputs),
         nodes::problems(inputs),
+        gpus::problems(inputs),
         availability::problems(inputs, history),
         deployments::problems(inputs),
         verdicts::problems(inputs),

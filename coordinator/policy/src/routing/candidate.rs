@@ -13,11 +13,11 @@ pub enum PriorityTier {
     /// No restriction.
     #[default]
     Open,
-    /// One of its GPUs is draining, or it is far slower than the version's other replicas.
+    /// One of its GPUs is draining, or it is far slower than the version's other replicas. It also gets the requests that would
+    /// queue at an open replica, if it answers them sooner.
     Spare,
     /// One of its GPUs has reached its temperature limit. Any other replica is preferred, but a request without an
-    /// alternative is slow here instead of refused: the hardware protects itself, and a GPU that stays at its limit
-    /// is quarantined.
+    /// alternative is slow here instead of refused: the hardware protects itself.
     LastResort,
 }
 
@@ -103,6 +103,11 @@ impl Candidate {
     /// The estimated time that a request waits in its queue, given the gateway's own ones.
     pub fn queue_time(&self, own: InFlight) -> Duration {
         self.estimate.queue_time(own)
+    }
+
+    /// Whether one more request would have to wait for a place in its batch.
+    pub(super) fn is_full(&self, own: InFlight) -> bool {
+        self.estimate.queued(own).is_some()
     }
 
     /// Whether it is busy, and with no request of another gateway.

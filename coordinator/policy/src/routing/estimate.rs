@@ -144,7 +144,7 @@ impl Estimate {
     }
 
     /// The number of requests that are too many for the batch, in thousandths; `None` if one more fits.
-    fn queued(&self, own: InFlight) -> Option<u64> {
+    pub(super) fn queued(&self, own: InFlight) -> Option<u64> {
         self.requests(own).checked_sub(self.slots)
     }
 

@@ -1,5 +1,5 @@
 //! Load balancing: picks the best of a few random candidates. Candidates on healthy GPUs come first (their priority tier),
-//! then those in the gateway's own region.
+//! then those in the gateway's own region. A request that would queue there may go to a replica on a suspect GPU instead.
 //!
 //! It does not take the best of all candidates: gateways see the same reports, and all would send to the same replica
 //! until the next report (Mitzenmacher, "How useful is old information?", 2000).
@@ -13,10 +13,10 @@ use std::time::Duration;
 use helixflow_model::{DataRank, ModelId, Region, ReplicaId};
 
 use super::{
-    Candidate, ExpectedHit, InFlight, KnownPrefix, NoReplica, RoutingTable, WantedAdapter,
+    Candidate, ExpectedHit, InFlight, KnownPrefix, NoReplica, PriorityTier, RoutingTable, WantedAdapter,
     affinity::Affinity,
     handover::{Home, Versions},
-    pool::{Draws, Pool},
+    pool::{Draws, Pool, TierPool},
     table::Version,
 };
 use crate::state::Traffic;
@@ -245,7 +245,7 @@ pub(super) fn choose<'a>(
 ) -> Option<Pick<'a>> {
     let mut draws = Draws::from(context.random);
     let is_open = |index: usize| version.ready.get(index).is_some_and(&is_eligible);
-    version.tiers.iter().find_map(|tier| {
+    let best_in_tier = |tier: &TierPool| {
         let (near, far) = tier.split(context.region);
         let mut compared = Compared::default();
         let mut best = |pool: &Pool, is_near| {
@@ -278,16 +278,35 @@ pub(super) fn choose<'a>(
                 compared.add(&best, is_near);
             }
 
-            Some((best.candidate, affinity.hit(best.index), least_load.min(best.load)))
+            let hit = affinity.hit(best.index);
+            let least_load = least_load.min(best.load);
+            Some((best, hit, least_load))
         };
 
         // The load alone decides between regions, so that conversations return to their own.
-        let (candidate, hit, _) = match (best(&near, true), best(&far, false)) {
+        let (best, hit, _) = match (best(&near, true), best(&far, false)) {
             (Some(near), Some(far)) if far.2.saturating_mul(SPILL_RATIO) < near.2 => far,
             (near, far) => near.or(far)?,
         };
-        Some(Pick { candidate, version: &version.name, compared, hit })
-    })
+        Some((Pick { candidate: best.candidate, version: &version.name, compared, hit }, best.expected))
+    };
+
+    let mut best_of_tiers = version.tiers.iter().filter_map(best_in_tier);
+    let (preferred, preferred_time) = best_of_tiers.next()?;
+    let is_only_tier = version.tiers.len() == 1;
+    if is_only_tier || !preferred.candidate.is_full(own(preferred.candidate.rank)) {
+        return Some(preferred);
+    }
+
+    // A precaution must not leave a working replica idle while requests wait. The times include the cost of a cold cache.
+    match best_of_tiers.next() {
+        Some((spare, spare_time))
+            if spare.candidate.tier == PriorityTier::Spare && spare_time < preferred_time =>
+        {
+            Some(spare)
+        }
+        _ => Some(preferred),
+    }
 }
 
 /// A candidate that is compared.

@@ -34,6 +34,7 @@ fn gpu(Heat { scheduling, band }: Heat) -> GpuReport {
             speed: Permille(1000),
             weight: Permille(1000),
             is_occupied: false,
+            finding: None,
         },
     }
 }

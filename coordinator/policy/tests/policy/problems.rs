@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, CertificateValidity, CoordinatorId, DeploymentSpec, EngineCrashes, NodeId, NodeReport,
-    RolloutStrategy, SchedulingState, ShardPhase, UnixMillis,
+    Band, CertificateValidity, CoordinatorId, DeploymentSpec, EngineCrashes, GpuCause, GpuCauseKind,
+    GpuFinding, NodeId, NodeReport, RolloutStrategy, SchedulingState, ShardPhase, UnixMillis,
 };
 use helixflow_policy::problems::{
     CoordinatorHealth, GroupContact, LogScope, LogUpdate, ProblemInputs, ProblemKind, ProblemMonitor,
@@ -315,6 +315,45 @@ fn a_ready_replica_on_a_quarantined_gpu_is_a_problem() {
 
     watched.assert_listed("is ready, but gets no requests, because one of its GPUs on node-1 is quarantined");
     assert_eq!(watched.run(6 * 60), ["ReplicaNotRouted began"]);
+}
+
+/// Returns a fleet in which a GPU without a replica has this state and cause.
+fn with_gpu_finding(scheduling: SchedulingState, kind: GpuCauseKind, value: u32) -> Watched {
+    let mut watched = Watched::serving(2, settings("1", 1, 1));
+    watched.change_report = Box::new(move |report| {
+        if report.replicas.is_empty() {
+            let cause = GpuCause { kind, value, expected: 0 };
+            report.gpus = crate::heat::report(1, &[Heat { scheduling, band: Band::Cool }]).gpus;
+            report.gpus[0].assessment.finding =
+                Some(GpuFinding { cause, since: UnixMillis(1000), is_over: false });
+        }
+    });
+
+    watched
+}
+
+#[test]
+fn a_failed_gpu_is_told_at_once_with_its_cause_its_time_and_the_next_step() {
+    let mut watched = with_gpu_finding(SchedulingState::Quarantined, GpuCauseKind::Xid, 119);
+
+    watched.assert_listed("is out of service: the driver has reported Xid 119");
+    watched.assert_listed("nvidia-smi --gpu-reset");
+    assert_eq!(watched.run(5), ["GpuFailed began"]);
+    assert_eq!(watched.log.open[0].problem.since, UnixMillis(1000));
+}
+
+#[test]
+fn a_harmless_xid_is_listed_but_not_told() {
+    let mut watched = with_gpu_finding(SchedulingState::Active, GpuCauseKind::HarmlessXid, 145);
+
+    watched.assert_listed("is in service: the driver has reported Xid 145");
+    assert_eq!(watched.run(20 * 60), NOTHING);
+}
+
+#[test]
+fn a_contained_memory_error_is_told_although_its_gpu_stays_in_service() {
+    let mut watched = with_gpu_finding(SchedulingState::Active, GpuCauseKind::ContainedError, 0);
+    assert_eq!(watched.run(2 * 60), ["GpuSuspect began"]);
 }
 
 #[test]

@@ -28,6 +28,7 @@ pub(crate) const COOL: GpuAssessment = GpuAssessment {
     speed: Permille(1000),
     weight: Permille(1000),
     is_occupied: false,
+    finding: None,
 };
 
 fn gpu(name: &str, assessment: GpuAssessment) -> GpuReport {
@@ -214,13 +215,37 @@ fn a_request_without_an_alternative_is_not_refused_because_of_heat() {
 }
 
 #[test]
-fn a_draining_gpu_gets_requests_only_if_no_other_replica_can_answer() {
+fn a_draining_gpu_gets_no_request_for_which_another_replica_has_room() {
     let state = served(&["a", "b"]);
     let drained = GpuAssessment { scheduling: SchedulingState::Draining, ..COOL };
     let mut reports = on_gpus(&state, &[drained, with_headroom(0)]);
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2]);
     reports.remove(&NodeId(2));
     assert_eq!(picked(&table(&state, &reports), "a", 0), Ok(1));
+}
+
+#[test]
+fn a_draining_gpu_takes_the_requests_that_would_queue_elsewhere() {
+    let state = served(&["a", "a"]);
+    let drained = GpuAssessment { scheduling: SchedulingState::Draining, ..COOL };
+    let mut reports = on_gpus(&state, &[drained, COOL]);
+    for node in [1, 2] {
+        load_of(&mut reports, node).sequences = 16;
+    }
+
+    let table = table(&state, &reports);
+    let here = region("a");
+    let mut requests = BTreeMap::<ReplicaId, u32>::new();
+    for random in 0..24 {
+        let own = |rank: DataRank| InFlight {
+            requests: requests.get(&rank.replica).copied().unwrap_or(0),
+            ..InFlight::default()
+        };
+        let picked = pick(&table, &model("m"), None, &PickContext::new(&here, random), own).unwrap();
+        *requests.entry(picked.candidate.fence.replica).or_default() += 1;
+    }
+
+    assert_eq!(requests, [(ReplicaId(1), 8), (ReplicaId(2), 16)].into());
 }
 
 #[test]
@@ -295,6 +320,7 @@ fn any_standing() -> impl Strategy<Value = GpuAssessment> {
             speed: Permille(speed),
             weight: Permille(weight),
             is_occupied: false,
+            finding: None,
             ..COOL
         }
     })

@@ -2,8 +2,8 @@
 //! effects of faults.
 
 use helixflow_base::{
-    DeviceKind, EccErrors, FaultEvent, GpuReading, MegaHertz, MilliCelsius, MilliWatts, PcieLink, Permille,
-    RecoveryAction, RowRemapping, SensorValue,
+    DeviceKind, EccErrors, FaultEvent, GpuReading, HardwareHealth, MegaHertz, MilliCelsius, MilliWatts,
+    PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
 
 use super::ThermalModel;
@@ -57,6 +57,7 @@ impl ThermalModel {
             ),
             pcie: SensorValue::Live(PcieLink { generation: 5, width: 16, replays: 0 }),
             recovery: RecoveryAction::None,
+            hardware: HardwareHealth::default(),
             faults,
             devices: Vec::new(),
         })

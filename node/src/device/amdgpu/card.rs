@@ -6,11 +6,13 @@
 
 use std::path::{Path, PathBuf};
 
+use helixflow_control::ReadDepth;
 use helixflow_env::Disk;
 use helixflow_env::disk::{DiskFile, RealDisk};
 use helixflow_model::{
     Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors, GpuId, GpuInfo, GpuLimits,
-    GpuReading, MegaHertz, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, SensorValue,
+    GpuReading, HardwareHealth, MegaHertz, MilliWatts, Partition, PcieLink, Permille, RecoveryAction,
+    SensorValue,
 };
 use rustix::io::Errno;
 
@@ -175,7 +177,8 @@ impl Driver for Card {
         GpuLinks { fabric: hive.into_iter().collect(), numa_node: text("numa_node").unwrap_or_default() }
     }
 
-    fn read(&mut self) -> GpuReading {
+    fn read(&mut self, depth: ReadDepth) -> GpuReading {
+        let has_counters = depth >= ReadDepth::Counters;
         let reasons = self.throttle_reasons();
         let devices = self.devices();
         GpuReading {
@@ -190,10 +193,11 @@ impl Driver for Card {
                 .map(|percent| permille(percent, 100)),
             fan: self.fan(),
             reasons,
-            ecc: self.ecc(),
+            ecc: if has_counters { self.ecc() } else { SensorValue::Unsupported },
             remapping: SensorValue::Unsupported,
-            pcie: self.pcie(),
+            pcie: if has_counters { self.pcie() } else { SensorValue::Unsupported },
             recovery: RecoveryAction::None,
+            hardware: HardwareHealth::default(),
             faults: Vec::new(),
             devices,
         }

@@ -90,8 +90,7 @@ impl Discovery {
 
         let (mut driver, requests) = self.open(key, Probe { name, open: Box::new(open_with_queue) });
         let info = driver.info().clone();
-        let gpu = info.gpu.clone();
-        let faults: FaultSink = Arc::new(move |event| send(&Message::Fault(gpu.clone(), event)));
+        let faults: FaultSink = Arc::new(|gpu, event| send(&Message::Fault(gpu, event)));
 
         // Before the GPU is listed, so that no fault from then on is missed.
         driver.subscribe_faults(&faults);

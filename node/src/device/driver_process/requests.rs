@@ -5,7 +5,8 @@ use std::collections::btree_map::Entry;
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use helixflow_model::GpuId;
+use helixflow_control::ReadDepth;
+use helixflow_model::{GpuId, GpuReading, SensorValue};
 use parking_lot::Mutex;
 
 use crate::device::driver::{Driver, DriverError, FaultSink};
@@ -63,17 +64,39 @@ pub(super) fn send(message: &Message) {
 
 /// Serves the requests of one GPU for as long as the process runs.
 pub(super) fn serve_gpu(driver: &mut dyn Driver, requests: &Requests, faults: &FaultSink) {
+    let mut last_reading = None;
     while let Ok((id, operation)) = requests.recv() {
-        send(&Message::Response(id, perform(driver, operation, faults)));
+        send(&Message::Response(id, perform(driver, operation, faults, &mut last_reading)));
     }
 }
 
-fn perform(driver: &mut dyn Driver, operation: Operation, faults: &FaultSink) -> Response {
+/// Reads a GPU, and takes the values beyond the depth from its last reading. A GPU that was unreadable is read in full.
+fn read(driver: &mut dyn Driver, depth: ReadDepth, last: &mut Option<GpuReading>) -> GpuReading {
+    let mut reading = driver.read(if last.is_some() { depth } else { ReadDepth::Everything });
+    if reading.core == SensorValue::Missing && reading.core_clock == SensorValue::Missing {
+        *last = None;
+        return reading;
+    }
+
+    if let Some(last) = last {
+        depth.complete(&mut reading, last);
+    }
+
+    *last = Some(reading.clone());
+    reading
+}
+
+fn perform(
+    driver: &mut dyn Driver,
+    operation: Operation,
+    faults: &FaultSink,
+    last_reading: &mut Option<GpuReading>,
+) -> Response {
     let done = |outcome: Result<(), DriverError>| outcome.map_or_else(Response::Error, |()| Response::Done);
     match operation {
-        Operation::Read => {
+        Operation::Read(depth) => {
             driver.subscribe_faults(faults);
-            Response::Reading(Box::new(driver.read()))
+            Response::Reading(Box::new(read(driver, depth, last_reading)))
         }
         Operation::CheckPermission => done(driver.check_permission()),
         Operation::LockClock(max) => done(driver.lock_clock(max)),

@@ -9,6 +9,8 @@ use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper_sys::bindings as sys;
 use nvml_wrapper_sys::bindings::{nvmlFieldValue_t, nvmlMarginTemperature_t};
 
+use super::fabric::FabricInfo;
+
 /// `NVML_STRUCT_VERSION` of nvml.h: the struct's size, with the version in the highest byte.
 const fn struct_version<T>(version: u32) -> u32 {
     (size_of::<T>() as u32) | (version << 24)
@@ -115,23 +117,48 @@ pub(super) fn remapped_rows(device: &Device<'static>) -> Result<RowRemapping, Nv
     Ok(RowRemapping { corrected, uncorrected, pending: pending != 0, failed: failed != 0 })
 }
 
-/// Returns whether the GPU waits to be registered with its NVSwitches. CUDA does not start until the fabric manager has done that.
-pub(super) fn awaits_fabric(device: &Device<'static>) -> Result<bool, NvmlError> {
+/// Returns whether the SRAM has had so many uncorrected errors that NVIDIA replaces the GPU.
+pub(super) fn exceeds_sram_threshold(device: &Device<'static>) -> Result<bool, NvmlError> {
+    let call = nvml_sym(device.nvml().lib().nvmlDeviceGetSramEccErrorStatus.as_ref())?;
+
+    // SAFETY: the struct contains only numbers, for which zero bits are valid.
+    let mut status: sys::nvmlEccSramErrorStatus_t = unsafe { std::mem::zeroed() };
+    status.version = struct_version::<sys::nvmlEccSramErrorStatus_t>(1);
+
+    // SAFETY: symbol and handle are from the same library; the struct carries its version.
+    nvml_try(unsafe { call(device.handle(), &raw mut status) })?;
+    Ok(status.bThresholdExceeded != 0)
+}
+
+/// Returns a device's handle as a number, which tells two devices apart without a call to the driver.
+pub(super) fn handle_number(device: &Device<'_>) -> usize {
+    // SAFETY: the handle is only compared.
+    unsafe { device.handle() }.addr()
+}
+
+/// Returns the state of the GPU's registration with its NVSwitches.
+pub(super) fn fabric(device: &Device<'static>) -> Result<FabricInfo, NvmlError> {
     let library = device.nvml().lib();
     let current = nvml_sym(library.nvmlDeviceGetGpuFabricInfoV.as_ref()).and_then(|call| {
         // SAFETY: the struct contains only numbers, for which zero bits are valid.
         let mut info: sys::nvmlGpuFabricInfo_v3_t = unsafe { std::mem::zeroed() };
         info.version = struct_version::<sys::nvmlGpuFabricInfo_v3_t>(3);
         // SAFETY: symbol and handle are from the same library; the struct carries its version.
-        nvml_try(unsafe { call(device.handle(), &raw mut info) }).map(|()| info.state)
+        nvml_try(unsafe { call(device.handle(), &raw mut info) })?;
+        Ok(FabricInfo {
+            state: info.state.into(),
+            status: info.status,
+            health_mask: info.healthMask,
+            health_summary: info.healthSummary.into(),
+        })
     });
 
-    let state = or_deprecated(current, || {
+    or_deprecated(current, || {
         let call = nvml_sym(library.nvmlDeviceGetGpuFabricInfo.as_ref())?;
         // SAFETY: the struct contains only numbers, for which zero bits are valid.
         let mut info: sys::nvmlGpuFabricInfo_t = unsafe { std::mem::zeroed() };
         // SAFETY: symbol and handle are from the same library; the struct outlives the call.
-        nvml_try(unsafe { call(device.handle(), &raw mut info) }).map(|()| info.state)
-    })?;
-    Ok(u32::from(state) == sys::NVML_GPU_FABRIC_STATE_IN_PROGRESS)
+        nvml_try(unsafe { call(device.handle(), &raw mut info) })?;
+        Ok(FabricInfo { state: info.state.into(), status: info.status, health_mask: 0, health_summary: 0 })
+    })
 }

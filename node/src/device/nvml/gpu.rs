@@ -1,8 +1,9 @@
 //! One NVIDIA GPU. Each sensor is read by a call of its own, so that a call that fails costs one sensor only.
 
+use helixflow_control::ReadDepth;
 use helixflow_model::{
-    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, GpuInfo, GpuReading, MegaHertz, MilliWatts,
-    Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
+    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, GpuInfo, GpuReading, HardwareHealth, MegaHertz,
+    MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
 use nvml_wrapper::enum_wrappers::device::{Clock, EccCounter, MemoryError};
 use nvml_wrapper::enums::device::GpuLockedClocksSetting;
@@ -10,6 +11,7 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::sys_exports::field_id;
 use nvml_wrapper::{Device, Nvml};
 
+use super::fabric::FabricInfo;
 use super::xid_events::XidListener;
 use super::{celsius, ffi, is_unsupported, sensed};
 use crate::device::driver::{Driver, DriverError, FaultSink, zip};
@@ -39,6 +41,10 @@ pub(super) struct NvidiaGpu {
     nvml: &'static Nvml,
     info: GpuInfo,
     xid_events: XidListener,
+    /// The handle of the last reading.
+    last_device: Option<Device<'static>>,
+    /// The recovery action when the driver last answered that.
+    recovery_action: RecoveryAction,
     /// Whether MIG was enabled when the driver last answered that.
     is_mig_enabled: bool,
     /// The highest clock that the GPU has reached, megahertz.
@@ -54,6 +60,8 @@ impl NvidiaGpu {
             nvml,
             info,
             xid_events: XidListener::default(),
+            last_device: None,
+            recovery_action: RecoveryAction::None,
             is_mig_enabled: false,
             highest_clock,
             contains_errors,
@@ -63,6 +71,24 @@ impl NvidiaGpu {
     /// Returns the device's handle. Not cached, because a GPU that was lost and has come back has another one.
     fn device(&self) -> Result<Device<'static>, NvmlError> {
         self.nvml.device_by_uuid(self.info.gpu.as_str())
+    }
+
+    /// Returns the reading of a GPU whose handle the driver does not find. The lookup also fails if another GPU is lost (nvml.h), so only a
+    /// call to this GPU shows whether it is.
+    fn reading_without_handle(&self) -> GpuReading {
+        let temperature = self.last_device.as_ref().map(ffi::temperature);
+        if matches!(temperature, Some(Err(NvmlError::GpuLost))) { lost() } else { unreadable() }
+    }
+
+    fn hardware_health(&self, device: &Device<'static>) -> HardwareHealth {
+        HardwareHealth {
+            is_lost: false,
+            contains_errors: self.contains_errors,
+            exceeds_sram_threshold: ffi::exceeds_sram_threshold(device).unwrap_or(false),
+            // MIG turns the links off.
+            nvlinks: if self.is_mig_enabled { None } else { active_nvlinks(device) },
+            fabric: ffi::fabric(device).map(FabricInfo::health).unwrap_or_default(),
+        }
     }
 
     /// Adds the reason [`ClockReasons::REQUESTED`] where a busy GPU runs slowly for no other one: its clock is locked.
@@ -87,11 +113,17 @@ impl NvidiaGpu {
 
     /// Returns what the driver asks for. A row that waits for its replacement also requires a reset, unless the GPU
     /// contains errors.
-    fn recovery(&self, device: &Device<'static>, remapping: SensorValue<RowRemapping>) -> RecoveryAction {
+    fn recovery(&mut self, device: &Device<'static>, remapping: SensorValue<RowRemapping>) -> RecoveryAction {
         let is_pending = remapping.live().is_some_and(|rows| rows.pending);
         let by_rows =
             if is_pending && !self.contains_errors { RecoveryAction::Drain } else { RecoveryAction::None };
-        ffi::field(device, RECOVERY_ACTION).map_or(RecoveryAction::None, recovery_action).max(by_rows)
+
+        // A call that fails must not look like the end of a demand, which would be taken for a reset.
+        if let Ok(action) = ffi::field(device, RECOVERY_ACTION) {
+            self.recovery_action = recovery_action(action);
+        }
+
+        self.recovery_action.max(by_rows)
     }
 
     fn call<T>(
@@ -124,12 +156,17 @@ impl Driver for NvidiaGpu {
         }
         // For a lost GPU this is retried before its next reading.
         if let Ok(device) = self.device() {
-            self.xid_events.start(self.nvml, &device, sink);
+            self.xid_events.start(self.nvml, &device, &self.info.gpu, sink);
         }
     }
 
-    fn read(&mut self) -> GpuReading {
-        let Ok(device) = self.device() else { return lost() };
+    fn read(&mut self, depth: ReadDepth) -> GpuReading {
+        let Ok(device) = self.device() else { return self.reading_without_handle() };
+
+        let temperature = ffi::temperature(&device);
+        if matches!(temperature, Err(NvmlError::GpuLost)) {
+            return lost();
+        }
 
         // If the call fails, the last known mode still holds.
         self.is_mig_enabled = match device.mig_mode() {
@@ -141,9 +178,8 @@ impl Driver for NvidiaGpu {
 
         // NVML has no utilization of a GPU with MIG.
         let utilization = if self.is_mig_enabled { SensorValue::Unsupported } else { utilization(&device) };
-        let remapping = sensed(ffi::remapped_rows(&device));
-        let reading = GpuReading {
-            core: sensed(ffi::temperature(&device)).map(celsius),
+        let mut reading = GpuReading {
+            core: sensed(temperature).map(celsius),
             memory: sensed(ffi::field(&device, field_id::NVML_FI_DEV_MEMORY_TEMP)).map(celsius),
             margin: sensed(ffi::margin(&device)).map(|degrees| celsius(degrees.into())),
             power: sensed(power(&device)),
@@ -155,13 +191,22 @@ impl Driver for NvidiaGpu {
             reasons: sensed(ffi::clock_reasons(&device))
                 // The high half is unused (nvml.h).
                 .map(|reasons| ClockReasons(u32::try_from(reasons).unwrap_or(u32::MAX))),
-            ecc: ecc(&device),
-            remapping,
-            pcie: pcie(&device),
-            recovery: self.recovery(&device, remapping),
-            faults: Vec::new(),
             devices,
+            ..GpuReading::default()
         };
+
+        if depth >= ReadDepth::Counters {
+            reading.ecc = ecc(&device);
+            reading.remapping = sensed(ffi::remapped_rows(&device));
+            reading.pcie = pcie(&device);
+            reading.recovery = self.recovery(&device, reading.remapping);
+        }
+
+        if depth == ReadDepth::Everything {
+            reading.hardware = self.hardware_health(&device);
+        }
+
+        self.last_device = Some(device);
         self.with_lock(reading)
     }
 
@@ -221,8 +266,30 @@ const fn recovery_action(action: i64) -> RecoveryAction {
     }
 }
 
-/// The reading of a GPU that the driver does not find: every sensor is missing.
+/// Counts the active NVLinks; `None` if the GPU has none, or a call has failed.
+fn active_nvlinks(device: &Device<'static>) -> Option<u8> {
+    let mut active = None;
+
+    for number in 0..MAX_NVLINKS {
+        match device.link_wrapper_for(number).is_active() {
+            Ok(is_active) => *active.get_or_insert(0) += u8::from(is_active),
+            // The GPU has no link with this number.
+            Err(error) if is_unsupported(&error) || matches!(error, NvmlError::InvalidArg) => {}
+            Err(_) => return None,
+        }
+    }
+
+    active
+}
+
+/// The reading of a GPU that the driver calls lost. The Xid for that may never arrive, so the reading itself demands the reset.
 fn lost() -> GpuReading {
+    let hardware = HardwareHealth { is_lost: true, ..HardwareHealth::default() };
+    GpuReading { recovery: RecoveryAction::Reset, hardware, ..unreadable() }
+}
+
+/// The reading of a GPU that the driver does not find: every sensor is missing.
+fn unreadable() -> GpuReading {
     GpuReading {
         core: SensorValue::Missing,
         memory: SensorValue::Missing,

@@ -3,51 +3,23 @@
 use helixflow_model::{GpuLimits, MegaHertz, MilliCelsius, MilliWatts};
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureThreshold};
-use nvml_wrapper::sys_exports::field_id;
 
-use super::{celsius, ffi};
+use super::celsius;
 
-/// Reads the limits. One that the driver does not return is `None`.
+/// Reads the limits. One that the driver does not return is `None`. Newer drivers give temperature limits only relative to the margin,
+/// which the governor then controls alone.
 pub(super) fn read(device: &Device<'static>) -> GpuLimits {
     let power = device.power_management_limit_constraints().ok();
     GpuLimits {
-        operating: threshold(
-            device,
-            TemperatureThreshold::GpuMax,
-            field_id::NVML_FI_DEV_TEMPERATURE_GPU_MAX_TLIMIT,
-        ),
-        slowdown: threshold(
-            device,
-            TemperatureThreshold::Slowdown,
-            field_id::NVML_FI_DEV_TEMPERATURE_SLOWDOWN_TLIMIT,
-        ),
-        shutdown: threshold(
-            device,
-            TemperatureThreshold::Shutdown,
-            field_id::NVML_FI_DEV_TEMPERATURE_SHUTDOWN_TLIMIT,
-        ),
-        // Newer drivers have it only as a margin, which is the GPU's and says nothing of the memory's temperature. Then the
-        // default for memory applies, and the limits above, whose margin includes the memory.
+        operating: absolute(device, TemperatureThreshold::GpuMax),
+        slowdown: absolute(device, TemperatureThreshold::Slowdown),
+        shutdown: absolute(device, TemperatureThreshold::Shutdown),
         memory: absolute(device, TemperatureThreshold::MemoryMax),
         min_power: power.as_ref().map(|limits| MilliWatts(limits.min_limit)),
         max_power: power.as_ref().map(|limits| MilliWatts(limits.max_limit)),
         min_clock: min_clock(device),
         max_clock: device.max_clock_info(Clock::SM).ok().map(MegaHertz),
     }
-}
-
-/// Reads a temperature limit. Newer drivers return some limits only as a value of the margin, which falls as the GPU
-/// warms up: the limit is the temperature at which the margin is `relative` (`NVML_FI_DEV_TEMPERATURE_*_TLIMIT` in
-/// nvml.h).
-fn threshold(device: &Device<'static>, kind: TemperatureThreshold, relative: u32) -> Option<MilliCelsius> {
-    if let Some(limit) = absolute(device, kind) {
-        return Some(limit);
-    }
-
-    let core = ffi::temperature(device).ok()?;
-    let margin = i64::from(ffi::margin(device).ok()?);
-    let relative = ffi::field(device, relative).ok()?;
-    Some(celsius(core.saturating_add(margin).saturating_sub(relative)))
 }
 
 /// Reads a temperature limit in degrees. A driver that has withdrawn one may return zero instead of an error.

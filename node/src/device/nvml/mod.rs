@@ -3,6 +3,7 @@
 //! The library is opened only in the driver process and stays open until that process ends, because closing it could
 //! block like any other call. Each GPU is opened on its own, because the first call to one may hang alone.
 
+mod fabric;
 mod ffi;
 mod gpu;
 mod limits;
@@ -40,7 +41,7 @@ pub(super) fn open(library: &Path) -> Result<Enumeration, String> {
 fn open_gpu(nvml: &'static Nvml, index: u32) -> Result<Box<dyn Driver>, String> {
     let failed = |error: String| format!("does not answer: {error}");
     let device = nvml.device_by_index(index).map_err(|error| failed(error.to_string()))?;
-    if ffi::awaits_fabric(&device).unwrap_or(false) {
+    if ffi::fabric(&device).is_ok_and(fabric::FabricInfo::is_pending) {
         return Err("waits for the fabric manager: see `systemctl status nvidia-fabricmanager`".to_owned());
     }
     Ok(Box::new(NvidiaGpu::new(nvml, gpu_info(&device).map_err(failed)?, contains_errors(&device))))

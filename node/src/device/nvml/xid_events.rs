@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-use helixflow_model::FaultEvent;
+use helixflow_model::{FaultEvent, GpuId};
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
+use super::ffi;
 use crate::device::driver::{FaultSink, sleep};
 
 /// The timeout of one wait, in milliseconds. Any long time will do: the thread ends with the process.
@@ -39,27 +40,54 @@ impl XidListener {
     }
 
     /// Starts its thread, if the driver supports events.
-    pub(super) fn start(&mut self, nvml: &'static Nvml, device: &Device<'static>, sink: &FaultSink) {
-        self.thread = start_thread(nvml, device, sink);
+    pub(super) fn start(
+        &mut self,
+        nvml: &'static Nvml,
+        device: &Device<'static>,
+        gpu: &GpuId,
+        sink: &FaultSink,
+    ) {
+        self.thread = start_thread(nvml, device, gpu, sink);
     }
 }
 
-fn start_thread(nvml: &'static Nvml, device: &Device<'static>, sink: &FaultSink) -> Option<JoinHandle<()>> {
+fn start_thread(
+    nvml: &'static Nvml,
+    device: &Device<'static>,
+    gpu: &GpuId,
+    sink: &FaultSink,
+) -> Option<JoinHandle<()>> {
     let events = nvml.create_event_set().ok()?;
     let events = device.register_events(EventTypes::CRITICAL_XID_ERROR, events).ok()?;
     let sink = Arc::clone(sink);
-    Builder::new().name("xid events".to_owned()).spawn(move || listen(&events, &sink)).ok()
+    let own = OwnGpu { id: gpu.clone(), handle: ffi::handle_number(device) };
+    Builder::new().name("xid events".to_owned()).spawn(move || listen(&events, &own, &sink)).ok()
+}
+
+/// The GPU for which an event set is registered.
+struct OwnGpu {
+    id: GpuId,
+    handle: usize,
+}
+
+impl OwnGpu {
+    /// Returns the GPU that an event names. The driver is asked only about another one, since a call to a failed GPU may hang.
+    fn source_of(&self, device: &Device<'_>) -> GpuId {
+        let is_other = ffi::handle_number(device) != self.handle;
+        let other = is_other.then(|| GpuId::new(device.uuid().ok()?).ok()).flatten();
+        other.unwrap_or_else(|| self.id.clone())
+    }
 }
 
 /// Passes events on until waiting fails for good. The next reading of the GPU then starts a new thread.
-fn listen(events: &EventSet<'static>, sink: &FaultSink) {
+fn listen(events: &EventSet<'static>, own: &OwnGpu, sink: &FaultSink) {
     let mut failed_waits = 0;
     while failed_waits < MAX_FAILED_WAITS {
         match events.wait(WAIT_TIMEOUT) {
             Ok(event) => {
                 failed_waits = 0;
                 if let Some(code) = event.event_data.as_ref().map(code) {
-                    sink(FaultEvent { code, count: 1 });
+                    sink(own.source_of(&event.device), FaultEvent { code, count: 1 });
                 }
             }
             Err(NvmlError::Timeout) => failed_waits = 0,

@@ -236,6 +236,8 @@ impl Replacements {
 
 #[cfg(test)]
 mod tests {
+    use helixflow_control::ReadDepth;
+
     use super::*;
 
     type PendingResponse = oneshot::Receiver<Result<Response, CallError>>;
@@ -252,7 +254,7 @@ mod tests {
 
     fn call(calls: &mut Calls, name: &str) -> PendingResponse {
         let (reply, response) = oneshot::channel();
-        calls.add(Call { gpu: gpu(name), operation: Operation::Read, reply });
+        calls.add(Call { gpu: gpu(name), operation: Operation::Read(ReadDepth::Everything), reply });
         response
     }
 

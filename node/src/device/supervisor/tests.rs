@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use helixflow_control::ReadDepth;
 use helixflow_model::{Backoff, DeviceKind, FaultEvent, GpuInfo, GpuLimits, GpuReading, MegaHertz};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWrite, BufReader, DuplexStream, duplex, split};
@@ -105,7 +106,7 @@ async fn run_process(stream: DuplexStream, process: FakeProcesses) {
                 let response = match operation {
                     _ if !open.contains(&gpu) => Message::Rejected(id, NOT_FOUND.to_owned()),
                     _ if is_silent => continue,
-                    Operation::Read => Message::Response(id, Response::Reading(Box::default())),
+                    Operation::Read(_) => Message::Response(id, Response::Reading(Box::default())),
                     _ => Message::Response(id, Response::Done),
                 };
                 send(&mut output, &response).await;
@@ -159,7 +160,9 @@ async fn count_readings(client: &DriverClient, name: &str, time: Duration) -> us
     let end = Instant::now() + time;
     let mut readings = 0;
     while Instant::now() < end {
-        let reading = timeout(Duration::from_secs(1), client.call(&gpu(name), Operation::Read)).await;
+        let reading =
+            timeout(Duration::from_secs(1), client.call(&gpu(name), Operation::Read(ReadDepth::Everything)))
+                .await;
         readings += usize::from(matches!(reading, Ok(Ok(Response::Reading(_)))));
         sleep(Duration::from_secs(1)).await;
     }
@@ -197,7 +200,10 @@ async fn a_process_in_which_no_gpu_responds_is_replaced_and_a_single_gpu_has_a_l
     assert_eq!(start.elapsed().as_secs(), TIMEOUTS.all_gpus.as_secs());
 
     let start = Instant::now();
-    assert_eq!(client.call(&gpu("a"), Operation::Read).await, Err(CallError::Replaced));
+    assert_eq!(
+        client.call(&gpu("a"), Operation::Read(ReadDepth::Everything)).await,
+        Err(CallError::Replaced)
+    );
     assert!(start.elapsed() >= TIMEOUTS.one_gpu, "{:?}", start.elapsed());
 
     processes.respond.store(true, Ordering::SeqCst);
@@ -302,7 +308,10 @@ async fn calls_that_wait_while_a_driver_opens_other_gpus_do_not_count_as_late() 
 
     let client = DriverClient::start(processes.clone(), TIMEOUTS);
     let start = Instant::now();
-    assert_eq!(client.call(&gpu("a"), Operation::Read).await, Err(CallError::Replaced));
+    assert_eq!(
+        client.call(&gpu("a"), Operation::Read(ReadDepth::Everything)).await,
+        Err(CallError::Replaced)
+    );
     assert_eq!(start.elapsed(), MESSAGE_INTERVAL + TIMEOUTS.all_gpus, "the timeout begins once all are open");
 }
 
@@ -396,7 +405,7 @@ async fn a_fault_is_delivered_by_the_next_reading_even_if_another_process_gives_
     processes.respond.store(true, Ordering::SeqCst);
     for (name, faults) in [("a", vec![]), ("b", vec![fault]), ("b", vec![])] {
         let reading = GpuReading { faults, ..GpuReading::default() };
-        let response = client.call(&gpu(name), Operation::Read).await;
+        let response = client.call(&gpu(name), Operation::Read(ReadDepth::Everything)).await;
         assert_eq!(response, Ok(Response::Reading(Box::new(reading))));
     }
 }

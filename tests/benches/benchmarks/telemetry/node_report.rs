@@ -133,6 +133,7 @@ fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
             speed_permille: 900 + noise.below(101),
             weight_permille: 1000,
             occupied: false,
+            finding: None,
         }),
     }
 }

@@ -39,11 +39,11 @@ impl Gpu {
 }
 
 #[test]
-fn critical_heat_cordons_at_once_then_drains_then_quarantines() {
+fn critical_heat_cordons_at_once_then_drains_but_never_quarantines() {
     let mut gpu = Gpu::default();
     assert_eq!(gpu.after(CRITICAL, Duration::ZERO), SchedulingState::Cordoned);
     assert_eq!(gpu.after(CRITICAL, CRITICAL_DRAINS), SchedulingState::Draining);
-    assert_eq!(gpu.after(CRITICAL, CRITICAL_QUARANTINES), SchedulingState::Quarantined);
+    assert_eq!(gpu.after(CRITICAL, Duration::from_hours(1)), SchedulingState::Draining);
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_gpu_leaves_quarantine_through_probation_and_each_quarantine_is_longer() {
 }
 
 #[test]
-fn a_gpu_on_probation_may_be_hot_and_returns_to_quarantine_for_what_would_drain_it() {
+fn a_gpu_on_probation_is_restricted_no_further_than_another_one() {
     let on_probation = || {
         let mut gpu = Gpu::default();
         gpu.after(HealthSignals { is_fenced: true, ..HEALTHY }, Duration::ZERO);
@@ -97,17 +97,21 @@ fn a_gpu_on_probation_may_be_hot_and_returns_to_quarantine_for_what_would_drain_
     let cordoned = HealthSignals { faults: SchedulingState::Cordoned, ..HEALTHY };
     assert_eq!(on_probation().after(cordoned, PROBATION), SchedulingState::Cordoned);
 
-    for trouble in [
-        HealthSignals { faults: SchedulingState::Draining, ..HEALTHY },
-        HealthSignals { is_fenced: true, ..HEALTHY },
-        CRITICAL,
+    for (trouble, expected) in [
+        (HealthSignals { faults: SchedulingState::Draining, ..HEALTHY }, SchedulingState::Draining),
+        (HealthSignals { is_fenced: true, ..HEALTHY }, SchedulingState::Quarantined),
+        (CRITICAL, SchedulingState::Cordoned),
     ] {
-        assert_eq!(
-            on_probation().after(trouble, Duration::ZERO),
-            SchedulingState::Quarantined,
-            "{trouble:?}"
-        );
+        assert_eq!(on_probation().after(trouble, Duration::ZERO), expected, "{trouble:?}");
     }
+}
+
+#[test]
+fn a_drain_does_not_prolong_a_quarantine() {
+    let mut gpu = Gpu::default();
+    let draining = HealthSignals { faults: SchedulingState::Draining, ..HEALTHY };
+    gpu.after(HealthSignals { is_fenced: true, ..draining }, Duration::ZERO);
+    assert_eq!(gpu.after(draining, QUARANTINE.first), SchedulingState::Draining);
 }
 
 #[test]
@@ -199,16 +203,14 @@ proptest! {
             let state = health.update(&HealthSignals { now, ..signals });
             prop_assert!(signals.band < Band::Critical || !state.accepts_shards() && state >= SchedulingState::Cordoned);
 
-            let on_probation = state == SchedulingState::Probation && signals.faults < TROUBLE;
+            let on_probation = state == SchedulingState::Probation && signals.faults < SchedulingState::Draining;
             prop_assert!(state >= signals.faults || on_probation && !state.accepts_shards());
             prop_assert!(!signals.is_fenced || state == SchedulingState::Quarantined);
 
             if before == SchedulingState::Quarantined {
-                prop_assert!(state == SchedulingState::Quarantined || state == SchedulingState::Probation);
-            }
-
-            if before == SchedulingState::Probation {
-                prop_assert!(state != SchedulingState::Draining);
+                prop_assert!(state != SchedulingState::Active);
+            } else if state == SchedulingState::Quarantined {
+                prop_assert!(signals.is_fenced || signals.faults == SchedulingState::Quarantined);
             }
 
             if before == SchedulingState::Draining {

@@ -51,6 +51,7 @@ pub fn gpu(band: Band, scheduling: SchedulingState) -> GpuReport {
         speed: Permille(1000),
         weight: Permille(1000),
         is_occupied: false,
+        finding: None,
     };
     GpuReport { info, reading: GpuReading::default(), age: Duration::ZERO, assessment }
 }
