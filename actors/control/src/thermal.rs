@@ -26,7 +26,7 @@ pub(crate) use governor::{Governor, GovernorInput};
 use limit::{DEFAULT_CORE_LIMIT, DEFAULT_MEMORY_LIMIT, ThermalLimit};
 use power::PowerCurve;
 use speed::speed_at;
-use zone::ThermalZone;
+use zone::{PowerBudget, ThermalZone};
 
 /// The time between two readings counts for at most this: by then the effect of earlier power has faded.
 const LONGEST_STEP: Duration = Duration::from_secs(60);
@@ -180,19 +180,28 @@ impl Thermal {
     /// Returns the highest clock level that keeps every zone `margin` degrees below its throttling temperature for the
     /// next seconds.
     pub(crate) fn highest_level(&self, margin: f64) -> u32 {
-        self.level_within(self.core.power_budget(margin).min(self.memory.power_budget(margin)))
+        self.level_within([self.core.power_budgets(margin), self.memory.power_budgets(margin)].as_flattened())
     }
 
     /// Returns the highest clock level that does so permanently.
     pub(crate) fn sustained_level(&self, margin: f64) -> u32 {
-        self.level_within(self.core.sustained_budget(margin).min(self.memory.sustained_budget(margin)))
+        let budgets = [
+            self.core.power_budgets(margin),
+            self.memory.power_budgets(margin),
+            [self.core.sustained_budget(margin), self.memory.sustained_budget(margin)],
+        ];
+        self.level_within(budgets.as_flattened())
     }
 
-    /// Returns the highest level that draws no more than `watts`, else the lowest. Power grows with the level, so this
+    /// Returns the highest level that is within all budgets, else the lowest. Power grows with the level, so this
     /// is a binary search.
-    fn level_within(&self, watts: f64) -> u32 {
+    fn level_within(&self, budgets: &[Option<PowerBudget>]) -> u32 {
         let least = self.clocks.least_share();
-        let fits = |level: u32| self.power.at(share_of(level, least)) <= watts;
+        let fits = |level: u32| {
+            let draw = self.power.draw(share_of(level, least));
+            budgets.iter().flatten().all(|budget| budget.permits(draw))
+        };
+
         if fits(LEVELS) {
             return LEVELS;
         }
@@ -219,14 +228,14 @@ impl Thermal {
 
     /// Returns the die temperature expected in some seconds at this share of the highest clock.
     pub(crate) fn forecast(&self, share: f64) -> Option<MilliCelsius> {
-        self.core.sensor_forecast(self.power.at(share)).map(millidegrees)
+        self.core.sensor_forecast(self.power.draw(share)).map(millidegrees)
     }
 
     /// Returns the degrees expected to be left in some seconds, at this share of the highest clock, to the throttling
     /// temperature.
     pub(crate) fn headroom(&self, share: f64) -> Option<MilliCelsius> {
-        let watts = self.power.at(share);
-        let known = [self.core.headroom(watts), self.memory.headroom(watts)];
+        let draw = self.power.draw(share);
+        let known = [self.core.headroom(draw), self.memory.headroom(draw)];
         known.into_iter().flatten().reduce(f64::min).map(millidegrees)
     }
 }

@@ -11,14 +11,16 @@ use crate::parameters::Parameters;
 use crate::step::{Airflow, StepTotals, TrueState, Work};
 use crate::thermal::{HeatSources, Temperatures, TimeStep};
 
-/// The longest time step, in seconds, after which the fans are adjusted.
+/// The longest time step, in seconds.
 const MAX_STEP: f64 = 1.0;
-/// The time step near the temperature limits, in seconds: how often the firmware reads its sensors. A die gains at most
-/// two degrees in this time.
+/// The time step near the temperature limits: how often the firmware reads its sensors.
 const FINE_STEP: f64 = 0.25;
-/// The degrees below every limit at which a long step is safe: a die under full load gains seven degrees in its first
-/// second.
-const SAFE_MARGIN: f64 = 12.0;
+/// The time step while the die follows a change of its power, in which it covers about a fifth of the way.
+const FAST_STEP: f64 = 0.05;
+/// The degrees from its equilibrium with the sink within which the die has settled.
+const SETTLED: f64 = 0.5;
+/// The degrees below every limit at which a long step is safe for a die that has settled.
+const SAFE_MARGIN: f64 = 6.0;
 /// The share of full speed by which the fans change in a second. An estimate.
 const FAN_RATE: f64 = 0.1;
 /// The iterations that find the temperatures of an idle GPU: enough, since leakage depends little on so small a rise.
@@ -37,7 +39,10 @@ pub struct ThermalModel {
     faults: ActiveFaults,
     point: OperatingPoint,
     power: f64,
-    busy: f64,
+    /// The work of the last step.
+    work: Work,
+    /// Whether the die has followed the last change of its power.
+    is_settled: bool,
     turned_off: bool,
     /// The number of time steps so far, from which the noise of readings is derived.
     time_steps: u64,
@@ -45,6 +50,11 @@ pub struct ThermalModel {
     storm_seconds: f64,
     /// Uncorrected errors that a reading has reported as faults.
     reported_errors: u64,
+}
+
+/// Returns the length of the next step. The tolerance avoids an extra step for a rounding error.
+fn next_length(left: f64, longest: f64) -> f64 {
+    if left < longest + 1e-9 { left } else { longest }
 }
 
 impl ThermalModel {
@@ -63,7 +73,8 @@ impl ThermalModel {
             faults: ActiveFaults::default(),
             point: OperatingPoint::idle(&parameters, ready),
             power: 0.0,
-            busy: 0.0,
+            work: Work::IDLE,
+            is_settled: true,
             turned_off: false,
             time_steps: 0,
             storm_seconds: 0.0,
@@ -78,51 +89,54 @@ impl ThermalModel {
     pub fn step(&mut self, seconds: f64, work: Work) -> StepTotals {
         let mut totals = StepTotals::default();
         let work = if self.is_lost() { Work::IDLE } else { work.clamped() };
-        self.busy = work.busy;
+        self.is_settled &= work == self.work;
+        self.work = work;
 
         let mut left = if seconds.is_finite() { seconds } else { 0.0 };
         while left > 0.0 {
-            // The tolerance avoids an extra step for a rounding error.
-            let length = if left < MAX_STEP + 1e-9 { left } else { MAX_STEP };
-            self.advance(length, work, &mut totals);
+            let length = next_length(left, MAX_STEP);
+            self.subdivide(length, &mut totals);
             left -= length;
         }
 
         totals
     }
 
-    /// Advances by at most [`MAX_STEP`], in finer steps near the temperature limits.
-    fn advance(&mut self, seconds: f64, work: Work, totals: &mut StepTotals) {
-        self.adjust_fans(seconds);
-        let count = if self.is_far_from_limits() { 1 } else { (seconds / FINE_STEP - 1e-6) as u32 + 1 };
-        let length = seconds / f64::from(count);
-        let factor = self.faults.memory_resistance_factor();
-        let step = TimeStep::new(&self.parameters.thermal, self.air_conductance(), factor, length);
-        let inlet = self.inlet();
-
-        // The throttle reasons seldom change, so their time is added only when they do.
-        let mut reasons = self.firmware.reasons;
-        let mut seconds_of_reasons = 0.0;
-        let mut clock = 0.0;
-        for _ in 0..count {
-            self.advance_once(length, &step, inlet, work);
-            totals.joules += self.power * length;
-            clock += self.point.clock * length;
-            totals.work += work.busy * self.point.speed * length;
-
-            if self.firmware.reasons != reasons {
-                totals.add(seconds_of_reasons, reasons);
-                reasons = self.firmware.reasons;
-                seconds_of_reasons = 0.0;
-            }
-
-            seconds_of_reasons += length;
+    /// Advances by at most [`MAX_STEP`], in as many time steps as the die and the firmware need.
+    fn subdivide(&mut self, seconds: f64, totals: &mut StepTotals) {
+        let mut left = seconds;
+        while left > 0.0 {
+            let length = next_length(left, self.longest_step());
+            self.advance(length, totals);
+            left -= length;
         }
+    }
 
-        totals.add(seconds_of_reasons, reasons);
-        totals.busy += work.busy * seconds;
-        totals.clock += work.busy * clock / self.parameters.clocks.max;
-        self.time_steps += u64::from(count);
+    fn longest_step(&self) -> f64 {
+        // The end of a hardware slowdown doubles the clock at once.
+        if !self.is_settled || self.firmware.reasons.contains_any(ClockReasons::HARDWARE_THERMAL) {
+            FAST_STEP
+        } else if self.is_far_from_limits() {
+            MAX_STEP
+        } else {
+            FINE_STEP
+        }
+    }
+
+    /// Advances by one time step, and adds it to the totals.
+    fn advance(&mut self, seconds: f64, totals: &mut StepTotals) {
+        self.adjust_fans(seconds);
+        let factor = self.faults.memory_resistance_factor();
+        let step = TimeStep::new(&self.parameters.thermal, self.air_conductance(), factor, seconds);
+        self.advance_once(seconds, &step, self.inlet(), self.work);
+        self.time_steps += 1;
+
+        let busy = self.work.busy * seconds;
+        totals.add(seconds, self.firmware.reasons);
+        totals.joules += self.power * seconds;
+        totals.busy += busy;
+        totals.work += busy * self.point.speed;
+        totals.clock += busy * self.point.clock / self.parameters.clocks.max;
 
         if self.faults.has(GpuFault::EccStorm) {
             self.storm_seconds += seconds;
@@ -152,6 +166,9 @@ impl ThermalModel {
             HeatSources { die, memory: self.point.memory, sink: self.parameters.power.other }
         };
         self.temperatures = step.advance(self.temperatures, sources, inlet);
+
+        let equilibrium = self.temperatures.sink + sources.die * self.parameters.thermal.die.resistance;
+        self.is_settled = (self.temperatures.die - equilibrium).abs() < SETTLED;
 
         let limits = &self.parameters.limits;
         if self.temperatures.die >= limits.shutdown || self.temperatures.memory >= limits.memory_shutdown {
@@ -224,6 +241,7 @@ impl ThermalModel {
         let clocks = &self.parameters.clocks;
         let limit = clock.map_or(clocks.max, |clock| f64::from(clock.0));
         self.firmware.clock_limit = limit.clamp(clocks.min, clocks.max);
+        self.is_settled = false;
     }
 
     /// Returns the clock limit; `None` if it is released.
@@ -237,16 +255,19 @@ impl ThermalModel {
         let range = &self.parameters.power;
         let limit = power.map_or(range.max, |power| f64::from(power.0) / 1000.0);
         self.firmware.power_limit = limit.clamp(range.min, range.max);
+        self.is_settled = false;
     }
 
     /// Injects a fault.
     pub fn inject_fault(&mut self, fault: GpuFault) {
         self.faults.set(fault, true, self.sensed());
+        self.is_settled = false;
     }
 
     /// Clears a fault; for [`GpuFault::SensorOffset`] the degrees do not matter.
     pub fn clear_fault(&mut self, fault: GpuFault) {
         self.faults.set(fault, false, self.sensed());
+        self.is_settled = false;
     }
 
     /// Returns the active faults.
@@ -257,6 +278,7 @@ impl ThermalModel {
     /// Turns a GPU on again that has turned itself off, with its default limits.
     pub fn power_cycle(&mut self) {
         self.turned_off = false;
+        self.is_settled = false;
         self.firmware = Firmware::new(&self.parameters);
     }
 

@@ -83,10 +83,10 @@ pub struct ThermalMass {
 
 /// The path of heat: die and memory side by side on one heat sink, which the air cools.
 ///
-/// The sink is a body of its own because it reacts within half a minute, the die within a few seconds.
+/// The sink is a body of its own because it reacts within half a minute, the die within a fraction of a second.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HeatPath {
-    /// The die with its lid and paste.
+    /// The die. Its resistance is that of paste and lid.
     pub die: ThermalMass,
     /// All of the memory.
     pub memory: ThermalMass,

@@ -5,6 +5,9 @@
 //! the division of power into switching, leakage, memory and the rest, the voltage curve and the fan curve. They are
 //! chosen to match what is known of the product: its idle power, the clock of a dense matrix product at the power
 //! limit, and a die between 65 and 80 °C at the power limit with air of 25 °C.
+//!
+//! A die follows its power with a time constant of about 0.2 s. In the traces of vLLM in grantwilkins/powertrace-sim, an A100 cools by
+//! 6 K within 250 ms after its load ends, and an H100 jumps by up to 8 K in that time.
 
 use helixflow_base::DeviceKind;
 
@@ -45,7 +48,7 @@ pub const H100_SXM: Parameters = Parameters {
         voltage_floor: 0.6,
     },
     thermal: HeatPath {
-        die: ThermalMass { capacity: 90.0, resistance: 0.030 },
+        die: ThermalMass { capacity: 6.0, resistance: 0.030 },
         memory: ThermalMass { capacity: 40.0, resistance: 0.25 },
         sink: ThermalMass { capacity: 900.0, resistance: 0.036 },
     },
@@ -81,7 +84,7 @@ pub const A100_SXM: Parameters = Parameters {
         voltage_floor: 0.6,
     },
     thermal: HeatPath {
-        die: ThermalMass { capacity: 80.0, resistance: 0.045 },
+        die: ThermalMass { capacity: 5.0, resistance: 0.045 },
         memory: ThermalMass { capacity: 35.0, resistance: 0.32 },
         sink: ThermalMass { capacity: 700.0, resistance: 0.055 },
     },
@@ -118,7 +121,7 @@ pub const L4: Parameters = Parameters {
         voltage_floor: 0.55,
     },
     thermal: HeatPath {
-        die: ThermalMass { capacity: 25.0, resistance: 0.20 },
+        die: ThermalMass { capacity: 1.0, resistance: 0.20 },
         memory: ThermalMass { capacity: 20.0, resistance: 0.9 },
         sink: ThermalMass { capacity: 130.0, resistance: 0.43 },
     },
@@ -155,7 +158,7 @@ pub const MI300X: Parameters = Parameters {
         voltage_floor: 0.6,
     },
     thermal: HeatPath {
-        die: ThermalMass { capacity: 130.0, resistance: 0.040 },
+        die: ThermalMass { capacity: 5.0, resistance: 0.040 },
         memory: ThermalMass { capacity: 70.0, resistance: 0.20 },
         sink: ThermalMass { capacity: 1000.0, resistance: 0.034 },
     },

@@ -38,7 +38,7 @@ const FEW_STEPS: u32 = 3;
 const FEW_STEPS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The steps up in one order, the least time between two such orders, and the pause after a step down: the die shows
-/// most of a step's effect within two seconds, the heat sink within fifteen. So the clock goes down and up again at
+/// a step's effect within a second, the heat sink within fifteen. So the clock goes down and up again at
 /// most 240 times an hour.
 const MAX_STEPS_UP: u32 = 4;
 const RAISE_INTERVAL: Duration = Duration::from_secs(2);

@@ -29,9 +29,19 @@ const IDLE_BOUNDS: [f64; 2] = [0.02, 0.4];
 const WORK_BOUNDS: [f64; 2] = [0.05, 1.5];
 
 /// Time constants, in seconds, by which the activity (the power of work relative to that of full work on the curve)
-/// follows upwards and downwards: new work counts at once, a lull only in time, since the next batch ends it.
-const ACTIVITY_RISE_TIME: f64 = 0.5;
+/// follows upwards and downwards: new work counts soon, a lull only in time, since the next batch ends it.
+const ACTIVITY_RISE_TIME: f64 = 3.0;
 const ACTIVITY_FALL_TIME: f64 = 4.0;
+
+/// A burst is remembered for one to two times this many seconds. A die heats up before any order can take effect, so the clock must
+/// be low enough before the next burst begins.
+const PEAK_WINDOW: f64 = 300.0;
+
+/// The time constant, in seconds, with which a die follows its power.
+pub(super) const DIE_LAG: f64 = 0.2;
+
+/// The highest activity of a burst that is accepted: a prefill draws up to twice the power of decoding.
+const MAX_PEAK: f64 = 2.0;
 
 /// Many drivers report power as an average over about a second. So after the clock has fallen, the power read still
 /// belongs in part to the higher one: it is assigned to a clock that falls with this time constant, in seconds.
@@ -62,7 +72,46 @@ pub(super) struct PowerCurve {
     maximum: f64,
     fit: Fit<3>,
     activity: f64,
+    peaks: Peaks,
     last: Sample,
+}
+
+/// The power that the present work draws at one clock, in watts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Draw {
+    /// The mean of the last seconds.
+    pub(super) watts: f64,
+    /// The power that the highest burst of the last minutes adds to that.
+    pub(super) surge: f64,
+}
+
+/// The highest activity of the last minutes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Peaks {
+    /// The activity as the die follows it.
+    lagged: f64,
+    this_window: f64,
+    last_window: f64,
+    window_age: f64,
+}
+
+impl Peaks {
+    fn record(&mut self, activity: f64, step: f64) {
+        self.window_age += step;
+        if self.window_age >= PEAK_WINDOW {
+            self.last_window = std::mem::take(&mut self.this_window);
+            self.window_age = 0.0;
+        }
+
+        // A short burst does not heat the die fully. That also damps a reading that pairs the power of work with an idle clock.
+        let activity = activity.min(MAX_PEAK);
+        self.lagged = activity + (self.lagged - activity) * decay(step.min(DIE_LAG / 2.0), DIE_LAG);
+        self.this_window = self.this_window.max(self.lagged);
+    }
+
+    const fn highest(&self) -> f64 {
+        self.this_window.max(self.last_window)
+    }
 }
 
 /// The power and what belongs to it at one reading.
@@ -98,7 +147,13 @@ impl PowerCurve {
             prior(LINEAR_SHARE, WORK_DEVIATION, 0.003, WORK_BOUNDS),
             prior(CUBIC_SHARE, WORK_DEVIATION, 0.003, WORK_BOUNDS),
         ];
-        Self { maximum, fit: Fit::new(priors), activity: 0.0, last: Sample::default() }
+        Self {
+            maximum,
+            fit: Fit::new(priors),
+            activity: 0.0,
+            peaks: Peaks::default(),
+            last: Sample::default(),
+        }
     }
 
     /// Returns the GPU's maximum power, watts.
@@ -125,6 +180,8 @@ impl PowerCurve {
             (None, true) => utilization.unwrap_or(1.0),
         };
         let activity = activity.clamp(0.0, MAX_ACTIVITY);
+        self.peaks.record(activity, step);
+
         let constant = if activity > self.activity { ACTIVITY_RISE_TIME } else { ACTIVITY_FALL_TIME };
         self.activity = activity + (self.activity - activity) * decay(step, constant);
         watts.unwrap_or_else(|| self.idle() + activity * self.work(share))
@@ -147,7 +204,18 @@ impl PowerCurve {
 
     /// Returns the power at this share of the highest clock under the present work, in watts.
     pub(super) fn at(&self, share: f64) -> f64 {
-        let watts = self.idle() + self.activity * self.work(share);
+        self.at_activity(share, self.activity)
+    }
+
+    /// Returns the same with the power of its bursts.
+    pub(super) fn draw(&self, share: f64) -> Draw {
+        let watts = self.at(share);
+        let peak = self.at_activity(share, self.peaks.highest());
+        Draw { watts, surge: (peak - watts).max(0.0) }
+    }
+
+    fn at_activity(&self, share: f64, activity: f64) -> f64 {
+        let watts = self.idle() + activity * self.work(share);
         watts.min(self.last.limit.filter(|limit| *limit > 0.0).unwrap_or(HIGHEST_POWER))
     }
 

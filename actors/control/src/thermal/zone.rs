@@ -5,19 +5,29 @@
 //! the base and the resistances are learned, from power alone, so the rounding of a whole-degree sensor does not bias
 //! them. The part that the model does not explain is kept as an offset, so a forecast always starts from the measured
 //! temperature.
+//!
+//! The fastest lag is the die itself, which follows a burst within a fraction of a second. A forecast therefore has two parts: the
+//! warming under the mean power, and on top of it the jump that the highest recent burst would cause.
 
 use super::estimator::{Fit, Prior, decay};
 use super::limit::ThermalLimit;
+use super::power::{DIE_LAG, Draw};
 
-/// Time constants of the lags, in seconds: die and heat spreader, heat sink, and the slow rest.
-const CORE_LAGS: [f64; 3] = [2.5, 12.0, 60.0];
+/// The number of lags.
+const LAGS: usize = 4;
+
+/// Time constants of the lags, in seconds: die, heat spreader, heat sink, and the slow rest.
+const CORE_LAGS: [f64; LAGS] = [DIE_LAG, 2.5, 12.0, 60.0];
 
 /// Memory lies beside the die under the same heat sink and follows more slowly.
-const MEMORY_LAGS: [f64; 3] = [5.0, 20.0, 80.0];
+const MEMORY_LAGS: [f64; LAGS] = [2.0, 6.0, 20.0, 80.0];
 
-/// The horizons of a forecast, in seconds: the shorter covers the fast lag, the longer the middle one. The slow one is
+/// The horizons of a forecast, in seconds: the shorter covers the two fast lags, the longer the heat sink. The slow one is
 /// left to later readings, which come every tenth of a second when it matters.
 const HORIZONS: [f64; 2] = [3.0, 12.0];
+
+/// The seconds of a burst that pass before a lower clock takes effect.
+const REACTION_TIME: f64 = 1.0;
 
 /// The horizon, in seconds, for which a clock must hold before it is raised: close to the steady state, or it would be
 /// lowered again within minutes. Short bursts profit all the same: they begin at the clock that the lull before
@@ -32,13 +42,13 @@ const BASE: Prior = Prior { value: 30.0, deviation: 15.0, drift: 0.05, least: -2
 const RISE: f64 = 45.0;
 
 /// The expected shares of the rise by lag.
-const RISE_SHARES: [f64; 3] = [0.4, 0.3, 0.3];
+const RISE_SHARES: [f64; LAGS] = [0.35, 0.1, 0.25, 0.3];
 
 /// Seconds between the values that the fit learns from; the readings between are averaged, which removes most of the
 /// rounding.
 const LEARNING_INTERVAL: f64 = 1.0;
 
-/// The variance of one such value, K²: a rounded degree, and what three lags cannot follow. The errors of successive
+/// The variance of one such value, K²: a rounded degree, and what the lags cannot follow. The errors of successive
 /// values are correlated, so it is larger than either.
 const NOISE: f64 = 2.0;
 
@@ -74,12 +84,13 @@ const INITIAL_SCATTER: f64 = 1.0;
 pub(super) struct ThermalZone {
     limit: ThermalLimit,
     /// The time constants of the lags.
-    constants: [f64; 3],
+    constants: [f64; LAGS],
     horizons: [Horizon; 2],
     sustained: Horizon,
-    fit: Fit<4>,
+    reaction: Horizon,
+    fit: Fit<{ LAGS + 1 }>,
     /// Power through each lag, watts.
-    lagged: Option<[f64; 3]>,
+    lagged: Option<[f64; LAGS]>,
     /// The last value of the sensor.
     sensor: Option<f64>,
     /// The controlled temperature: the limit less the driver's margin, or the sensor's value if that is hotter.
@@ -100,11 +111,11 @@ pub(super) struct ThermalZone {
 struct Horizon {
     seconds: f64,
     /// The share of a change of power that each lag shows by then.
-    response: [f64; 3],
+    response: [f64; LAGS],
 }
 
 impl Horizon {
-    fn new(seconds: f64, constants: [f64; 3]) -> Self {
+    fn new(seconds: f64, constants: [f64; LAGS]) -> Self {
         Self { seconds, response: constants.map(|constant| 1.0 - decay(seconds, constant)) }
     }
 
@@ -120,7 +131,26 @@ struct Average {
     seconds: f64,
     count: f64,
     temperature: f64,
-    lagged: [f64; 3],
+    lagged: [f64; LAGS],
+}
+
+/// The most power that keeps one forecast below its target.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PowerBudget {
+    watts: f64,
+    /// The watts of the budget that each watt of a burst takes.
+    surge_weight: f64,
+}
+
+impl PowerBudget {
+    pub(super) fn permits(&self, draw: Draw) -> bool {
+        draw.watts + self.surge_weight * draw.surge <= self.watts
+    }
+}
+
+/// Returns the inputs of the fit: one for the base, and the power through each lag.
+const fn regressors([die, spreader, sink, rest]: [f64; LAGS]) -> [f64; LAGS + 1] {
+    [1.0, die, spreader, sink, rest]
 }
 
 impl ThermalZone {
@@ -132,7 +162,7 @@ impl ThermalZone {
         Self::new(limit, MEMORY_LAGS, max_power)
     }
 
-    fn new(limit: ThermalLimit, constants: [f64; 3], max_power: f64) -> Self {
+    fn new(limit: ThermalLimit, constants: [f64; LAGS], max_power: f64) -> Self {
         let resistance = |share: f64| {
             let value = share * RISE / max_power;
             Prior {
@@ -144,13 +174,14 @@ impl ThermalZone {
             }
         };
 
-        let [fast, middle, slow] = RISE_SHARES.map(resistance);
+        let [die, spreader, sink, rest] = RISE_SHARES.map(resistance);
         Self {
             limit,
             constants,
             horizons: HORIZONS.map(|seconds| Horizon::new(seconds, constants)),
             sustained: Horizon::new(SUSTAINED_HORIZON, constants),
-            fit: Fit::new([BASE, fast, middle, slow]),
+            reaction: Horizon::new(REACTION_TIME, constants),
+            fit: Fit::new([BASE, die, spreader, sink, rest]),
             lagged: None,
             sensor: None,
             measured: None,
@@ -168,7 +199,7 @@ impl ThermalZone {
     pub(super) fn record(&mut self, sensor: Option<f64>, margin: Option<f64>, watts: f64, step: f64) {
         self.step = step;
         let lagged = match self.lagged {
-            None => [watts; 3],
+            None => [watts; LAGS],
             Some(last) => std::array::from_fn(|i| watts + (last[i] - watts) * decay(step, self.constants[i])),
         };
         self.lagged = Some(lagged);
@@ -203,13 +234,12 @@ impl ThermalZone {
         self.offset = Some(offset);
     }
 
-    fn modelled(&self, lagged: &[f64; 3]) -> f64 {
-        let [fast, middle, slow] = *lagged;
-        self.fit.at(&[1.0, fast, middle, slow])
+    fn modelled(&self, lagged: &[f64; LAGS]) -> f64 {
+        self.fit.at(&regressors(*lagged))
     }
 
     /// Returns the present temperature, smoothed, and the power through each lag.
-    fn present(&self) -> Option<(f64, [f64; 3])> {
+    fn present(&self) -> Option<(f64, [f64; LAGS])> {
         let (lagged, offset) = self.lagged.zip(self.offset)?;
         self.measured?;
         Some((self.modelled(&lagged) + offset, lagged))
@@ -231,8 +261,8 @@ impl ThermalZone {
         self.band_temperature() - self.limit.critical()
     }
 
-    /// Returns the highest temperature within the horizons if the GPU draws `watts` from now on.
-    pub(super) fn forecast(&self, watts: f64) -> Option<f64> {
+    /// Returns the highest temperature within the horizons if the GPU draws this power from now on.
+    pub(super) fn forecast(&self, Draw { watts, surge }: Draw) -> Option<f64> {
         let (present, lagged) = self.present()?;
         let temperatures = self.horizons.iter().map(|horizon| {
             let rises = self.resistances(horizon).into_iter().zip(lagged);
@@ -240,46 +270,58 @@ impl ThermalZone {
                 + self.drift * horizon.drift_time()
                 + rises.map(|(resistance, lag)| resistance * (watts - lag)).sum::<f64>()
         });
-        Some(temperatures.fold(f64::NEG_INFINITY, f64::max).clamp(LEAST, MOST))
+
+        let highest = temperatures.fold(f64::NEG_INFINITY, f64::max) + self.surge_resistance() * surge;
+        Some(highest.clamp(LEAST, MOST))
     }
 
     /// Returns that forecast as the sensor would show it.
-    pub(super) fn sensor_forecast(&self, watts: f64) -> Option<f64> {
+    pub(super) fn sensor_forecast(&self, draw: Draw) -> Option<f64> {
         let hidden = self.measured.zip(self.sensor).map_or(0.0, |(measured, sensor)| measured - sensor);
-        Some((self.forecast(watts)? - hidden).clamp(LEAST, MOST))
+        Some((self.forecast(draw)? - hidden).clamp(LEAST, MOST))
     }
 
     pub(super) const fn has_guessed_limit(&self) -> bool {
         self.limit.is_guessed()
     }
 
-    /// Returns the most power that keeps every forecast `margin` degrees, and the scatter of the readings, below the
-    /// throttling temperature; infinite where the temperature is unknown.
-    pub(super) fn power_budget(&self, margin: f64) -> f64 {
-        self.horizons.iter().map(|horizon| self.budget_until(horizon, margin)).fold(f64::INFINITY, f64::min)
+    /// Returns the budgets that keep every forecast `margin` degrees, and the scatter of the readings, below the
+    /// throttling temperature; none where the temperature is unknown.
+    pub(super) fn power_budgets(&self, margin: f64) -> [Option<PowerBudget>; 2] {
+        self.horizons.each_ref().map(|horizon| self.budget_until(horizon, margin))
     }
 
-    /// Returns the most power that does so permanently.
-    pub(super) fn sustained_budget(&self, margin: f64) -> f64 {
-        self.power_budget(margin).min(self.budget_until(&self.sustained, margin))
+    /// Returns the further budget that does so permanently.
+    pub(super) fn sustained_budget(&self, margin: f64) -> Option<PowerBudget> {
+        self.budget_until(&self.sustained, margin)
     }
 
-    fn budget_until(&self, horizon: &Horizon, margin: f64) -> f64 {
-        let Some((present, lagged)) = self.present() else { return f64::INFINITY };
+    fn budget_until(&self, horizon: &Horizon, margin: f64) -> Option<PowerBudget> {
+        let (present, lagged) = self.present()?;
         let resistances = self.resistances(horizon);
         let lagging: f64 = resistances.iter().zip(lagged).map(|(resistance, lag)| resistance * lag).sum();
         let headroom =
             self.limit.throttling() - margin - self.scatter - present - self.drift * horizon.drift_time();
-        (headroom + lagging) / resistances.iter().sum::<f64>()
+
+        let resistance: f64 = resistances.iter().sum();
+        Some(PowerBudget {
+            watts: (headroom + lagging) / resistance,
+            surge_weight: self.surge_resistance() / resistance,
+        })
+    }
+
+    /// Returns the degrees by which each watt of a burst heats the zone before the governor can react.
+    fn surge_resistance(&self) -> f64 {
+        self.resistances(&self.reaction).iter().sum()
     }
 
     /// Returns the degrees from the forecast to the throttling temperature. Cooling that a lower clock only promises does not count.
-    pub(super) fn headroom(&self, watts: f64) -> Option<f64> {
-        Some(self.limit.throttling() - self.forecast(watts)?.max(self.band_temperature()))
+    pub(super) fn headroom(&self, draw: Draw) -> Option<f64> {
+        Some(self.limit.throttling() - self.forecast(draw)?.max(self.band_temperature()))
     }
 
     /// Returns the thermal resistance of each lag that is visible at the horizon, kelvin a watt.
-    fn resistances(&self, horizon: &Horizon) -> [f64; 3] {
+    fn resistances(&self, horizon: &Horizon) -> [f64; LAGS] {
         let theta = self.fit.theta();
         std::array::from_fn(|i| theta[i + 1] * horizon.response[i])
     }
@@ -300,7 +342,7 @@ impl ThermalZone {
         }
     }
 
-    fn learn_model(&mut self, measured: f64, lagged: &[f64; 3]) {
+    fn learn_model(&mut self, measured: f64, lagged: &[f64; LAGS]) {
         let average = &mut self.average;
         average.seconds += self.step;
         average.count += 1.0;
@@ -312,9 +354,9 @@ impl ThermalZone {
 
         if average.seconds >= LEARNING_INTERVAL {
             let Average { seconds, count, temperature, lagged: sums } = std::mem::take(average);
-            let [fast, middle, slow] = sums.map(|sum| sum / count);
+            let mean_lagged = sums.map(|sum| sum / count);
             let before = self.modelled(lagged);
-            self.fit.learn(&[1.0, fast, middle, slow], temperature / count, NOISE, seconds);
+            self.fit.learn(&regressors(mean_lagged), temperature / count, NOISE, seconds);
 
             // The forecast starts from the measured temperature, whatever the fit has learned of it.
             let learned = self.modelled(lagged) - before;

@@ -4,7 +4,7 @@
 use std::f64::consts::TAU;
 
 use helixflow_model::{Band, ClockControl, SchedulingState};
-use helixflow_physics::{Airflow, GpuFault, H100_SXM, PRODUCTS, Parameters, ThermalModel};
+use helixflow_physics::{A100_SXM, Airflow, GpuFault, H100_SXM, PRODUCTS, Parameters, ThermalModel};
 use proptest::prelude::*;
 
 use crate::plant::{Design, Plant, SLOWDOWN};
@@ -90,6 +90,65 @@ fn a_cool_gpu_gets_no_orders() {
         (assessment.band, assessment.scheduling, assessment.speed.0),
         (Band::Cool, SchedulingState::Active, 1000)
     );
+}
+
+/// Returns work that bursts to its full size for `length` seconds in each `period`, as prefills do between decoding.
+fn prefills(length: f64, period: f64) -> impl Fn(f64) -> f64 {
+    move |at| if at % period < length { 1.0 } else { 0.6 }
+}
+
+/// Returns the air in which this work, without a governor, heats the die to a peak some degrees below its limit.
+fn inlet_for_peak(parameters: Parameters, work: &impl Fn(f64) -> f64, below: f64) -> f64 {
+    let mut inlet = 35.0;
+    for _ in 0..6 {
+        let mut gpu = product(parameters, inlet, 0.2, 7);
+        let mut peak = f64::MIN;
+        for tenth in 0..4000 {
+            gpu.advance(std::time::Duration::from_millis(100), work(f64::from(tenth) / 10.0));
+            peak = peak.max(gpu.die());
+        }
+
+        inlet += parameters.limits.operating - below - peak;
+    }
+
+    inlet
+}
+
+#[test]
+fn bursts_that_peak_a_few_degrees_below_the_limit_cost_little_clock() {
+    for parameters in [H100_SXM, A100_SXM] {
+        for (length, period) in [(0.25, 1.0), (0.25, 2.0), (0.5, 5.0), (2.0, 10.0), (10.0, 60.0)] {
+            let work = prefills(length, period);
+            let inlet = inlet_for_peak(parameters, &work, 3.0);
+
+            let [free, governed] = [ClockControl::MonitorOnly, ClockControl::Governed].map(|control| {
+                Rig::new(product(parameters, inlet, 0.2, 7), control).run(900.0, &work, |_| inlet)
+            });
+            let loss = 1.0 - governed.mean_clock / free.mean_clock;
+
+            let case = format!("{}, {length} s in {period} s, air of {inlet:.0} °C", parameters.key);
+            println!(
+                "{case}: peak {:.1} °C, {:.2} % of the clock lost",
+                free.highest_temperature,
+                loss * 100.0
+            );
+            assert!(loss <= 0.02, "{case}: {loss} of the clock is lost");
+            assert!(governed.throttled == 0.0, "{case}: {} s throttled", governed.throttled);
+        }
+    }
+}
+
+#[test]
+fn bursts_that_would_cross_the_limit_do_not_throttle() {
+    for (length, period) in [(0.25, 2.0), (2.0, 10.0), (10.0, 60.0)] {
+        let work = prefills(length, period);
+        let inlet = inlet_for_peak(H100_SXM, &work, 3.0) + 8.0;
+
+        let [free, governed] = [ClockControl::MonitorOnly, ClockControl::Governed]
+            .map(|control| Rig::new(product(H100_SXM, inlet, 0.2, 7), control).run(900.0, &work, |_| inlet));
+        assert!(free.throttled > 10.0, "{length} s in {period} s: too little heat for a comparison");
+        assert!(governed.throttled == 0.0, "{length} s in {period} s: {} s throttled", governed.throttled);
+    }
 }
 
 #[test]

@@ -91,6 +91,8 @@ pub struct Record {
     pub halved: f64,
     /// Work done, relative to what the highest clock would have done.
     pub speed: f64,
+    /// The mean of the clocks that were read, in megahertz.
+    pub mean_clock: f64,
     pub bands: Vec<Band>,
     /// How often the clock changed its direction.
     pub reversals: usize,
@@ -131,6 +133,9 @@ impl<P: SimulatedGpu> Rig<P> {
             possible_work += requested * outcome.next_read.as_secs_f64();
             record.highest_temperature = record.highest_temperature.max(self.plant.die());
             record.bands.push(outcome.assessment.band);
+
+            let read_clock = outcome.reading.core_clock.live().map_or(0.0, |clock| f64::from(clock.0));
+            record.mean_clock += (read_clock - record.mean_clock) / record.bands.len() as f64;
             record.seconds = (self.now - start).as_secs_f64();
             record.outcome = Some(outcome);
         }

@@ -46,7 +46,7 @@ impl ThermalModel {
             power_limit: SensorValue::Live(milliwatts(self.firmware.power_limit)),
             core_clock: SensorValue::Live(self.clock()),
             memory_clock: SensorValue::Live(MegaHertz(parameters.clocks.memory as u32)),
-            utilization: SensorValue::Live(Permille((self.busy * 100.0 + 0.5) as u16 * 10)),
+            utilization: SensorValue::Live(Permille((self.work.busy * 100.0 + 0.5) as u16 * 10)),
             // The fans belong to the machine, not to the GPU.
             fan: SensorValue::Unsupported,
             reasons: SensorValue::Live(self.throttle_reasons()),

@@ -168,7 +168,7 @@ fn the_hardware_slowdown_begins_exactly_at_its_limit_and_ends_five_degrees_below
         let mut at_release = 0.0;
         while is_halved(&gpu) {
             at_release = gpu.die_temperature();
-            gpu.step(0.25, FULL);
+            gpu.step(0.05, FULL);
         }
 
         assert!(at_release < product.limits.slowdown - 5.0, "{}: {at_release}", product.key);

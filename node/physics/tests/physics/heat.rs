@@ -164,3 +164,15 @@ fn values_that_are_not_finite_are_harmless() {
     gpu.step(10.0, Work { busy: f64::INFINITY, memory_bound: f64::NAN });
     assert!(gpu.die_temperature().is_finite() && gpu.die_temperature() < 87.0, "{:?}", gpu.true_state());
 }
+
+#[test]
+fn a_die_follows_its_load_within_a_quarter_of_a_second() {
+    // A real A100 that serves at about 330 W cools by 6 K in that time.
+    let mut gpu = gpu(helixflow_physics::A100_SXM, 25.0);
+    run(&mut gpu, SETTLED, Work { busy: 1.0, memory_bound: 0.6 });
+
+    let serving = gpu.die_temperature();
+    gpu.step(0.25, Work::IDLE);
+    let fall = serving - gpu.die_temperature();
+    assert!((5.0..8.0).contains(&fall), "it has cooled by {fall} K");
+}

@@ -14,6 +14,10 @@ fn zone() -> ThermalZone {
     ThermalZone::core(ThermalLimit::core(limits, LIMIT), 700.0)
 }
 
+const fn steady(watts: f64) -> Draw {
+    Draw { watts, surge: 0.0 }
+}
+
 /// A GPU of two bodies, die and heat sink, with their rises in kelvin a watt and time constants in seconds.
 struct Bodies {
     inlet: f64,
@@ -87,7 +91,7 @@ fn a_trained_model_forecasts_the_next_twelve_seconds_within_two_degrees() {
         let mut bodies = Bodies::new(rises, constants);
         train(&mut zone, &mut bodies, 1800);
         for watts in [700.0, 100.0, 400.0] {
-            let forecast = zone.forecast(watts).unwrap();
+            let forecast = zone.forecast(steady(watts)).unwrap();
             let mut hottest = f64::MIN;
             for tenth in 0..120 {
                 bodies.advance(watts);
@@ -114,7 +118,7 @@ fn an_hour_of_idling_does_not_spoil_the_fit() {
         zone.learn(false);
     }
 
-    let forecast = zone.forecast(700.0).unwrap();
+    let forecast = zone.forecast(steady(700.0)).unwrap();
     for _ in 0..120 {
         bodies.advance(700.0);
     }
@@ -127,9 +131,9 @@ fn hotter_air_than_in_training_raises_the_forecast_at_once() {
     let mut zone = zone();
     let mut bodies = Bodies::new((0.03, 0.045), (3.0, 40.0));
     train(&mut zone, &mut bodies, 900);
-    let before = zone.forecast(400.0).unwrap();
+    let before = zone.forecast(steady(400.0)).unwrap();
     zone.record(Some(bodies.sensed() + 10.0), None, 400.0, 0.1);
-    assert!(zone.forecast(400.0).unwrap() > before + 1.0);
+    assert!(zone.forecast(steady(400.0)).unwrap() > before + 1.0);
 }
 
 #[test]
@@ -137,7 +141,9 @@ fn a_forecast_at_the_power_budget_reaches_the_target() {
     let mut zone = zone();
     let mut bodies = Bodies::new((0.03, 0.045), (3.0, 40.0));
     train(&mut zone, &mut bodies, 900);
-    let forecast = zone.forecast(zone.power_budget(2.0)).unwrap();
+    let budget =
+        zone.power_budgets(2.0).map(|budget| budget.unwrap().watts).into_iter().fold(f64::MAX, f64::min);
+    let forecast = zone.forecast(steady(budget)).unwrap();
     assert!((forecast - (LIMIT - 2.0 - zone.scatter)).abs() < 0.01, "{forecast}");
 }
 
@@ -164,8 +170,9 @@ proptest! {
         for (sensor, drawn, step) in readings {
             zone.record(sensor, sensor.map(|at| -at), drawn, step);
             zone.learn(step > 50.0);
-            prop_assert!(zone.forecast(watts).is_none_or(|at| (LEAST..=MOST).contains(&at)));
-            prop_assert!(!zone.power_budget(1.0).is_nan() && !zone.sustained_budget(1.0).is_nan());
+            prop_assert!(zone.forecast(steady(watts)).is_none_or(|at| (LEAST..=MOST).contains(&at)));
+            let mut budgets = zone.power_budgets(1.0).into_iter().chain([zone.sustained_budget(1.0)]).flatten();
+prop_assert!(budgets.all(|budget| budget.watts.is_finite() && budget.surge_weight.is_finite()));
         }
     }
 
@@ -174,6 +181,6 @@ proptest! {
         let mut zone = zone();
         let mut bodies = Bodies::new((0.03, 0.045), (3.0, 40.0));
         train(&mut zone, &mut bodies, seconds);
-        prop_assert!(zone.forecast(less.min(more)) <= zone.forecast(less.max(more)));
+        prop_assert!(zone.forecast(steady(less.min(more))) <= zone.forecast(steady(less.max(more))));
     }
 }
