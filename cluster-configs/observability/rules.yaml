@@ -367,14 +367,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The node has taken GPU {{ $labels.board }} of {{ $labels.instance }} out of service.
-          description: The node's log says why, and whether the GPU needs a reset or a replacement.
+          description: Run helixflow status, which names the cause and the next step.
       # The series of a code begins with its first fault, which `increase` does not see. The codes that are left out
       # are those that the node ignores too, mostly the faults of applications.
       - alert: HelixFlowGpuFault
         expr: >-
           max by (cluster, region, instance, board, code) (
-            increase(helixflow_gpu_faults_total{code!~"8|11|13|25|31|37|43|45|69|106|107|154"}[15m]) > 0
-            or helixflow_gpu_faults_total{code!~"8|11|13|25|31|37|43|45|69|106|107|154"}
+            increase(helixflow_gpu_faults_total{code!~"11|13|25|31|37|43|45|69|106|107|154|16[2-5]"}[15m]) > 0
+            or helixflow_gpu_faults_total{code!~"11|13|25|31|37|43|45|69|106|107|154|16[2-5]"}
               unless last_over_time(helixflow_gpu_faults_total[1d] offset 15m))
         labels: {severity: warning}
         annotations:

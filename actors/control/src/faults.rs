@@ -35,7 +35,7 @@ const CONTAINED_TIME: Duration = Duration::from_hours(24);
 
 /// The harmless Xids within this time are one incident. A single fault sends one for each link.
 const XID_INCIDENT: Duration = Duration::from_secs(10);
-/// The same for contained errors. Each process that touches the damaged page reports it, until the engine has ended.
+/// The contained errors within this time are one incident. Each process that touches the damaged page reports one, until the engine has ended.
 const CONTAINED_INCIDENT: Duration = Duration::from_mins(1);
 /// How long the power brake must hold. A power supply pulls it for a moment at a peak of the load.
 const BRAKE_TIME: Duration = Duration::from_secs(20);

@@ -60,7 +60,7 @@ struct Bundle {
     versions: BTreeMap<String, Value>,
     /// The archive. A GPU's recording has megabytes of text, so it goes there at once.
     archive: ZipWriter<Cursor<Vec<u8>>>,
-    /// The paths of those recordings.
+    /// The paths of the recordings in the archive.
     recordings: Vec<String>,
 }
 

@@ -168,3 +168,20 @@ async fn an_unknown_fault_has_a_code_of_its_own() {
     raise_faults(&machine, &[], &[999]).await;
     assert_eq!(read_faults(&gpus[0], 1).await, BTreeMap::from([(999, 1)]));
 }
+
+#[tokio::test]
+async fn an_event_belongs_to_the_gpu_that_it_names_even_if_that_is_lost() {
+    let machine = Machine::new(json!([{ "xids_name": 1 }, {}]));
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
+
+    machine.change(1, "errors", json!({ "nvmlDeviceGetUUID": 15, "nvmlDeviceGetTemperatureV": 15 }));
+    machine.change(0, "xids", json!([79]));
+
+    within(async {
+        while read(&gpus[1]).await.expect("a reading").faults.is_empty() {
+            assert_eq!(read(&gpus[0]).await.expect("a reading").faults, [], "the healthy GPU is blamed");
+        }
+    })
+    .await;
+}

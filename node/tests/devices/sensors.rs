@@ -234,6 +234,21 @@ async fn only_a_gpu_whose_own_calls_say_so_is_lost() {
 }
 
 #[tokio::test]
+async fn active_nvlinks_are_counted_and_a_call_that_fails_is_no_lost_link() {
+    let machine = Machine::new(json!([{ "nvlinks": 12 }]));
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
+
+    for active in [12, 7, 0] {
+        machine.change(0, "nvlinks", json!(active));
+        assert_eq!(read(gpu).await.expect("a reading").hardware.nvlinks, Some(active));
+    }
+
+    machine.change(0, "errors", json!({ "nvmlDeviceGetNvLinkState": UNKNOWN }));
+    assert_eq!(read(gpu).await.expect("a reading").hardware.nvlinks, None);
+}
+
+#[tokio::test]
 async fn a_reading_of_the_sensors_repeats_the_last_counters() {
     let machine = Machine::new(json!([{}]));
     let hardware = machine.hardware().await;

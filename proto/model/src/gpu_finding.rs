@@ -20,7 +20,7 @@ pub enum GpuCauseKind {
     Overheated,
     /// A temperature sensor has stopped working.
     SensorFailed,
-    /// The NVLink fabric has less bandwidth than it should.
+    /// The NVLink fabric has less bandwidth than it should, or is recovering.
     FabricDegraded,
     /// Many PCIe packets had to be sent again.
     PcieReplays,
@@ -105,7 +105,9 @@ impl fmt::Display for GpuCause {
             GpuCauseKind::Hot => write!(f, "it stays close to its temperature limit"),
             GpuCauseKind::Overheated => write!(f, "it is beyond its temperature limit"),
             GpuCauseKind::SensorFailed => write!(f, "a temperature sensor has stopped working"),
-            GpuCauseKind::FabricDegraded => write!(f, "its NVLink fabric has reduced bandwidth"),
+            GpuCauseKind::FabricDegraded => {
+                write!(f, "its NVLink fabric has reduced bandwidth, or is recovering")
+            }
             GpuCauseKind::FabricFailed => write!(f, "its connection to the NVLink fabric has failed"),
             GpuCauseKind::PcieReplays => write!(f, "its PCIe link has to resend many packets"),
             GpuCauseKind::NarrowPcie => write!(f, "its PCIe link has {value} of {expected} lanes"),

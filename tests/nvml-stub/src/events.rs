@@ -1,5 +1,5 @@
 //! Fault events. A GPU's `xids` are all events so far, in order; an event set delivers those that came after it was
-//! created.
+//! created. With `xids_name`, they name the GPU with that index instead.
 
 use std::ffi::{c_uint, c_ulonglong};
 use std::sync::{Mutex, PoisonError};
@@ -12,7 +12,7 @@ use nvml_wrapper_sys::bindings::{
 };
 use serde_json::Value;
 
-use crate::script::{Script, record_event, record_failed_wait, sleep, stub_call, stub_gpu_call};
+use crate::script::{Script, handle, record_event, record_failed_wait, sleep, stub_call, stub_gpu_call};
 
 /// An event set: the handle of its GPU as a number, and how many of the GPU's events it has delivered.
 #[derive(Default)]
@@ -108,5 +108,8 @@ fn next(set: nvmlEventSet_t) -> Result<Option<(nvmlDevice_t, c_ulonglong)>, nvml
     let xids = script.gpu(device).and_then(|gpu| gpu.gpu["xids"].as_array());
     let Some(xids) = xids.filter(|xids| xids.len() > set.delivered) else { return Ok(None) };
     set.delivered += 1;
+
+    let named = script.gpu(device).and_then(|gpu| gpu.gpu["xids_name"].as_u64());
+    let device = named.map_or(device, |index| handle(index as usize, None));
     Ok(xids.last().and_then(Value::as_u64).map(|code| (device, code)))
 }

@@ -112,6 +112,28 @@ unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     })
 }
 
+/// The first `nvlinks` of twelve links are active. A GPU without that key has none.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn nvmlDeviceGetNvLinkState(
+    device: nvmlDevice_t,
+    link: c_uint,
+    is_active: *mut c_uint,
+) -> nvmlReturn_t {
+    stub_gpu_call("nvmlDeviceGetNvLinkState", device, |gpu| {
+        let active = gpu.number("nvlinks", -1);
+        if active < 0 {
+            return nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED;
+        }
+        if link >= 12 {
+            return nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT;
+        }
+
+        // SAFETY: the caller passes a pointer to a number.
+        unsafe { is_active.write((i64::from(link) < active).into()) };
+        nvmlReturn_enum_NVML_SUCCESS
+    })
+}
+
 #[unsafe(no_mangle)]
 unsafe extern "C" fn nvmlDeviceGetGpuFabricInfo(
     device: nvmlDevice_t,

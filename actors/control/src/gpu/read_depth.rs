@@ -5,9 +5,9 @@ use std::time::Duration;
 use helixflow_model::GpuReading;
 use serde::{Deserialize, Serialize};
 
-/// A little less than a second, so that each reading of an idle GPU has the counters.
+/// The time between two readings of the counters: a little less than a second, so that each reading of an idle GPU has them.
 const COUNTER_INTERVAL: Duration = Duration::from_millis(950);
-/// The same for ten seconds.
+/// The time between two readings of the links.
 const LINK_INTERVAL: Duration = Duration::from_millis(9950);
 
 /// The values that a reading takes from the driver. The others are those of the reading before.
@@ -16,9 +16,9 @@ const LINK_INTERVAL: Duration = Duration::from_millis(9950);
 pub enum ReadDepth {
     /// Temperatures, power, clocks, utilization and memory.
     Sensors,
-    /// Also the counters of errors, the PCIe link and the recovery action.
+    /// The sensors, the counters of errors, the PCIe link and the recovery action.
     Counters,
-    /// Also the NVLinks, the fabric and the SRAM.
+    /// The sensors, the counters, the NVLinks, the fabric and the SRAM.
     Everything,
 }
 

@@ -207,7 +207,7 @@ impl PowerCurve {
         self.at_activity(share, self.activity)
     }
 
-    /// Returns the same with the power of its bursts.
+    /// Returns the power at this share of the highest clock, together with that of the bursts.
     pub(super) fn draw(&self, share: f64) -> Draw {
         let watts = self.at(share);
         let peak = self.at_activity(share, self.peaks.highest());

@@ -275,7 +275,7 @@ impl ThermalZone {
         Some(highest.clamp(LEAST, MOST))
     }
 
-    /// Returns that forecast as the sensor would show it.
+    /// Returns the forecast as the sensor would show it.
     pub(super) fn sensor_forecast(&self, draw: Draw) -> Option<f64> {
         let hidden = self.measured.zip(self.sensor).map_or(0.0, |(measured, sensor)| measured - sensor);
         Some((self.forecast(draw)? - hidden).clamp(LEAST, MOST))
@@ -291,7 +291,7 @@ impl ThermalZone {
         self.horizons.each_ref().map(|horizon| self.budget_until(horizon, margin))
     }
 
-    /// Returns the further budget that does so permanently.
+    /// Returns the budget that keeps the zone below the same target permanently.
     pub(super) fn sustained_budget(&self, margin: f64) -> Option<PowerBudget> {
         self.budget_until(&self.sustained, margin)
     }

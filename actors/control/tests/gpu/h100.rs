@@ -1,4 +1,5 @@
-//! An H100 whose readings a test writes. The values are those of `nvidia-smi -q` on real ones, idle and while they decode.
+//! An H100 whose readings a test writes. The values are those of `nvidia-smi -q` on real ones, idle and while they decode,
+//! from the captures of utkuozdemir/nvidia_gpu_exporter (MIT).
 
 use std::time::Duration;
 

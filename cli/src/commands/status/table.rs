@@ -239,6 +239,15 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_that_has_failed_its_checks_is_not_ready() {
+        let mut status = ShownStatus::from(samples::servers());
+        assert!(is_ready(&status, &status.models[0].replicas[0]));
+
+        status.models[0].replicas[0].withdrawn = true;
+        assert!(!is_ready(&status, &status.models[0].replicas[0]));
+    }
+
+    #[test]
     fn a_fleet_has_a_row_for_each_node_and_fits_a_hundred_columns() {
         let text = render(&samples::servers().into());
         assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");

@@ -29,10 +29,15 @@ impl FabricInfo {
         }
 
         let is_set = |shift: u32| (self.health_mask >> shift) & FLAG_BITS == FLAG_IS_SET;
+
+        // The summary calls a recovery unhealthy, but a moved replica would cost far more than the wait for it.
+        let is_recovering = is_set(sys::NVML_GPU_FABRIC_HEALTH_MASK_SHIFT_ROUTE_RECOVERY)
+            || is_set(sys::NVML_GPU_FABRIC_HEALTH_MASK_SHIFT_ACCESS_TIMEOUT_RECOVERY);
         let has_failed = self.status != sys::nvmlReturn_enum_NVML_SUCCESS
-            || self.health_summary == sys::NVML_GPU_FABRIC_HEALTH_SUMMARY_UNHEALTHY
+            || (self.health_summary == sys::NVML_GPU_FABRIC_HEALTH_SUMMARY_UNHEALTHY && !is_recovering)
             || is_set(sys::NVML_GPU_FABRIC_HEALTH_MASK_SHIFT_ROUTE_UNHEALTHY);
-        let is_degraded = self.health_summary == sys::NVML_GPU_FABRIC_HEALTH_SUMMARY_LIMITED_CAPACITY
+        let is_degraded = is_recovering
+            || self.health_summary == sys::NVML_GPU_FABRIC_HEALTH_SUMMARY_LIMITED_CAPACITY
             || is_set(sys::NVML_GPU_FABRIC_HEALTH_MASK_SHIFT_DEGRADED_BW);
 
         match (has_failed, is_degraded) {
@@ -58,6 +63,7 @@ mod tests {
             (FabricInfo { health_summary: 2, ..healthy }, FabricHealth::Failed),
             (FabricInfo { health_mask: 0b1001_1010, ..healthy }, FabricHealth::Failed),
             (FabricInfo { health_mask: 0b1010_1001, ..healthy }, FabricHealth::Degraded),
+            (FabricInfo { health_mask: 0b1010_0110, health_summary: 2, ..healthy }, FabricHealth::Degraded),
             (FabricInfo { health_summary: 3, ..healthy }, FabricHealth::Degraded),
         ] {
             assert_eq!(info.health(), expected, "{info:?}");

@@ -4,6 +4,7 @@
 //! would be read as 45 twice. So a thread waits all the time. It sends each event to the node at once, because this
 //! process is likely to be killed after a fault that makes the driver hang.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
+use parking_lot::Mutex;
 
 use super::ffi;
 use crate::device::driver::{FaultSink, sleep};
@@ -26,6 +28,10 @@ const MAX_FAILED_WAITS: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The code that the driver gives to an unknown fault.
 const UNKNOWN_XID: u32 = 999;
+
+/// The GPUs that have a listener. An event belongs to the GPU that it names, whichever listener gets it. The driver cannot be asked for
+/// that GPU's id, since it may just have been lost.
+static GPUS_BY_HANDLE: Mutex<BTreeMap<usize, GpuId>> = Mutex::new(BTreeMap::new());
 
 /// Listens to the fault events of one GPU.
 #[derive(Default)]
@@ -60,34 +66,22 @@ fn start_thread(
     let events = nvml.create_event_set().ok()?;
     let events = device.register_events(EventTypes::CRITICAL_XID_ERROR, events).ok()?;
     let sink = Arc::clone(sink);
-    let own = OwnGpu { id: gpu.clone(), handle: ffi::handle_number(device) };
-    Builder::new().name("xid events".to_owned()).spawn(move || listen(&events, &own, &sink)).ok()
-}
+    let gpu = gpu.clone();
+    GPUS_BY_HANDLE.lock().insert(ffi::handle_number(device), gpu.clone());
 
-/// The GPU for which an event set is registered.
-struct OwnGpu {
-    id: GpuId,
-    handle: usize,
-}
-
-impl OwnGpu {
-    /// Returns the GPU that an event names. The driver is asked only about another one, since a call to a failed GPU may hang.
-    fn source_of(&self, device: &Device<'_>) -> GpuId {
-        let is_other = ffi::handle_number(device) != self.handle;
-        let other = is_other.then(|| GpuId::new(device.uuid().ok()?).ok()).flatten();
-        other.unwrap_or_else(|| self.id.clone())
-    }
+    Builder::new().name("xid events".to_owned()).spawn(move || listen(&events, &gpu, &sink)).ok()
 }
 
 /// Passes events on until waiting fails for good. The next reading of the GPU then starts a new thread.
-fn listen(events: &EventSet<'static>, own: &OwnGpu, sink: &FaultSink) {
+fn listen(events: &EventSet<'static>, own: &GpuId, sink: &FaultSink) {
     let mut failed_waits = 0;
     while failed_waits < MAX_FAILED_WAITS {
         match events.wait(WAIT_TIMEOUT) {
             Ok(event) => {
                 failed_waits = 0;
                 if let Some(code) = event.event_data.as_ref().map(code) {
-                    sink(own.source_of(&event.device), FaultEvent { code, count: 1 });
+                    let named = GPUS_BY_HANDLE.lock().get(&ffi::handle_number(&event.device)).cloned();
+                    sink(named.unwrap_or_else(|| own.clone()), FaultEvent { code, count: 1 });
                 }
             }
             Err(NvmlError::Timeout) => failed_waits = 0,
