@@ -174,7 +174,7 @@ pub struct PlacedReplica {
     pub generation: u64,
     pub nodes: Vec<u64>,
     pub reason: String,
-    /// Whether it is out of the routing, because it has failed its checks.
+    /// Whether the replica is out of the routing, because it has failed its checks.
     pub withdrawn: bool,
 }
 

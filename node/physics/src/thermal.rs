@@ -27,7 +27,7 @@ struct Body {
     resistance: f64,
     /// The share of its distance from the equilibrium that is left at the end of the step.
     left: f64,
-    /// The same on average over the step.
+    /// The share of that distance that is left on average over the step.
     mean_left: f64,
     /// The conductance to the sink on average over the step.
     coupling: f64,

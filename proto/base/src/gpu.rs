@@ -82,7 +82,7 @@ pub enum SchedulingState {
     /// It serves its shards, but gets no new ones.
     #[serde(rename = "no-new-shards")]
     Cordoned,
-    /// Its shards move to other GPUs; it gets only the requests that would otherwise fail or queue.
+    /// The GPU's shards move elsewhere, and it gets only the requests that would otherwise fail or queue.
     #[serde(rename = "drain")]
     Draining,
     /// No work.

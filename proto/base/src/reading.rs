@@ -35,7 +35,7 @@ pub struct GpuReading {
     pub pcie: SensorValue<PcieLink>,
     /// What the GPU needs to recover from its faults. Its node acts on it, so reports leave it out.
     pub recovery: RecoveryAction,
-    /// The health of its hardware and links. Reports leave that out too.
+    /// The health of the GPU's hardware and links. Reports leave that out too.
     pub hardware: HardwareHealth,
     /// Fault events since the last reading, one entry for each code.
     pub faults: Vec<FaultEvent>,
@@ -118,11 +118,11 @@ pub struct HardwareHealth {
     pub is_lost: bool,
     /// Whether an uncorrected memory error costs only the application that it hits.
     pub contains_errors: bool,
-    /// Whether its SRAM has had more uncorrected errors than its maker accepts.
+    /// Whether the GPU's SRAM has had more uncorrected errors than its maker accepts.
     pub exceeds_sram_threshold: bool,
     /// The number of active NVLinks; `None` if it is unknown, or the GPU has none.
     pub nvlinks: Option<u8>,
-    /// Its connection to the NVSwitches.
+    /// The GPU's connection to the NVSwitches.
     pub fabric: FabricHealth,
 }
 

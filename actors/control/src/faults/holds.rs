@@ -15,9 +15,9 @@ const END_STEP_MS: u64 = 60_000;
 pub struct GpuHold {
     /// The fault.
     pub cause: GpuCause,
-    /// The time at which it was first seen.
+    /// The time at which the fault was first seen.
     pub since: UnixMillis,
-    /// The state that it requires.
+    /// The state that the fault requires.
     pub state: SchedulingState,
     end: HoldEnd,
 }
@@ -26,7 +26,7 @@ pub struct GpuHold {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum HoldEnd {
-    /// This time has come.
+    /// The hold ends at this time.
     Time(UnixMillis),
     /// The driver no longer reports the fault.
     Report,

@@ -10,6 +10,11 @@ use helixflow_model::{
 };
 use proptest::prelude::*;
 
+use crate::h100::LIMITS as H100_LIMITS;
+
+/// The samples have clocks down to 210 MHz.
+const LIMITS: GpuLimits = GpuLimits { min_clock: Some(MegaHertz(210)), ..H100_LIMITS };
+
 /// One reading, in whole units.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
@@ -119,17 +124,6 @@ fn history() -> impl Strategy<Value = Vec<Sample>> {
     let stretch = (sample(), 1usize..40).prop_map(|(sample, times)| vec![sample; times]);
     prop::collection::vec(stretch, 1..12).prop_map(|stretches| stretches.concat())
 }
-
-const LIMITS: GpuLimits = GpuLimits {
-    operating: Some(MilliCelsius(87_000)),
-    slowdown: Some(MilliCelsius(89_000)),
-    shutdown: Some(MilliCelsius(95_000)),
-    memory: Some(MilliCelsius(95_000)),
-    min_power: Some(MilliWatts(200_000)),
-    max_power: Some(MilliWatts(700_000)),
-    min_clock: Some(MegaHertz(210)),
-    max_clock: Some(MegaHertz(1980)),
-};
 
 /// Returns a GPU after these readings, and the time then.
 fn after(history: &[Sample], limits: GpuLimits) -> (GpuControl, Duration) {

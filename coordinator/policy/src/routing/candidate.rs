@@ -105,7 +105,7 @@ impl Candidate {
         self.estimate.queue_time(own)
     }
 
-    /// Whether one more request would have to wait for a place in its batch.
+    /// Whether one more request would have to wait for a place in the replica's batch.
     pub(super) fn is_full(&self, own: InFlight) -> bool {
         self.estimate.queued(own).is_some()
     }
