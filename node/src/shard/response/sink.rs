@@ -48,6 +48,9 @@ pub(crate) struct ChunkSink {
 }
 
 impl ChunkSink {
+    /// The channel capacity for an answer whose number of messages does not follow from its tokens.
+    pub(crate) const MAX_CAPACITY: usize = MAX_UNREAD_MESSAGES;
+
     pub(crate) fn new(
         choices: Vec<Choice>,
         sender: mpsc::Sender<StreamItem>,

@@ -80,7 +80,13 @@ impl EngineShard {
 
         let ValidatedRequest { prompt, generated, sent_text, sampling, seed, json_schema, is_seeded, .. } =
             request;
-        let (sender, receiver) = mpsc::channel(ChunkSink::channel_capacity(&sampling, self.context()));
+
+        // An engine that renders a chat decides how many messages its answer has. Unused capacity costs no memory.
+        let capacity = match prompt.engine_chat {
+            Some(_) => ChunkSink::MAX_CAPACITY,
+            None => ChunkSink::channel_capacity(&sampling, self.context()),
+        };
+        let (sender, receiver) = mpsc::channel(capacity);
         let overflowed = Arc::new(AtomicBool::new(false));
         let accepted = CancellationToken::new();
         let verdict_timeout = prompt.engine_chat.as_ref().map(EngineChat::verdict_timeout);
