@@ -74,9 +74,10 @@ bench-router: release model ## Compare the gateway's cost for each request and t
 	    $(BENCHMARK) router \
 	    --envoy $(BIN)/envoy --haproxy $(BIN)/haproxy --litellm $(LITELLM)/bin/litellm --output $(BENCH)/router.json $(ARGS)
 
-bench-agents: release $(SMG)/installed ## Compare cache hits, time to first token and CPU time under coding agents with the router SMG
+bench-agents: release $(SMG)/installed $(DYNAMO)/installed ## Compare cache hits, waits and CPU time under coding agents with NVIDIA Dynamo and SMG
 	mkdir -p $(BENCH_WORK)
-	python3 -B tests/scripts/bench_agents.py $(RELEASE) --smg $(SMG)/bin/smg --work $(BENCH_WORK) --output $(BENCH)/agents.json $(ARGS)
+	python3 -B tests/scripts/bench_agents.py $(RELEASE) --smg $(SMG)/bin/smg --dynamo $(DYNAMO)/bin/python \
+	    --work $(BENCH_WORK) --output $(BENCH)/agents.json $(ARGS)
 
 bench-attached: release model $(VENV)/installed ## Compare llama.cpp behind HelixFlow with llama.cpp alone
 	mkdir -p $(BENCH)

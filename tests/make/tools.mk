@@ -15,6 +15,7 @@ PYTHON        := $(VENV)/bin/python
 DEPLOYMENT    := $(TOOLS)/deployment
 LITELLM       := $(TOOLS)/litellm
 SMG           := $(TOOLS)/smg
+DYNAMO        := $(TOOLS)/dynamo
 HF_CLI        := $(TOOLS)/hf
 BROWSER       := $(TOOLS)/browser
 AIPERF        := $(TOOLS)/aiperf
@@ -68,13 +69,14 @@ $(VENV)/installed: tests/scripts/requirements.txt
 $(DEPLOYMENT)/installed: tests/deployment/requirements.txt
 $(LITELLM)/installed: tests/scripts/litellm_requirements.txt
 $(SMG)/installed: tests/scripts/smg_requirements.txt
+$(DYNAMO)/installed: tests/scripts/dynamo_requirements.txt
 $(HF_CLI)/installed: tests/scripts/hf_requirements.txt
 $(BROWSER)/installed: tests/scripts/page_requirements.txt
 $(AIPERF)/installed: tests/scripts/aiperf_requirements.txt
 $(PACKAGING)/installed: tests/scripts/packaging_requirements.txt
 $(SITE_BUILDER)/installed: tests/scripts/site_requirements.txt
 $(SDK_GENERATOR)/installed: tests/sdk/requirements.txt
-$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(HF_CLI) $(BROWSER) $(AIPERF) $(PACKAGING) $(SITE_BUILDER) $(SDK_GENERATOR)):
+$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(DYNAMO) $(HF_CLI) $(BROWSER) $(AIPERF) $(PACKAGING) $(SITE_BUILDER) $(SDK_GENERATOR)):
 	python3 -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --no-deps --only-binary :all: --require-hashes -r $<
 	touch $@

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import agent_traces
 from agent_routers import MODEL, Router, engine_processes
 
-USERS = 28
+CROWD = agent_traces.Crowd(users=28)
 START_SECONDS = 20
 # The keys of the coordinators and of the nodes, by column.
 COLUMNS = {"before": ("handover_timeout_s = 0", ""), "after": ("", 'kv_pull_network = "127.0.0.1/32"')}
@@ -51,14 +51,14 @@ async def replay(
     seed: int,
 ) -> dict[str, float]:
     async def disturb() -> float:
-        await asyncio.sleep(agent_traces.WARM_UP_SECONDS / speedup)
+        await asyncio.sleep(CROWD.warm_up / speedup)
         began = time.monotonic()
         await asyncio.to_thread(ROWS[row], router, model)
         while '"draining"' in await asyncio.to_thread(replicas, router):
             await asyncio.sleep(1)
         return (time.monotonic() - began) * speedup
 
-    figures, took = await asyncio.gather(agent_traces.replay(conversations, USERS, speedup, router, seed), disturb())
+    figures, took = await asyncio.gather(agent_traces.replay(conversations, CROWD, speedup, router, seed), disturb())
     for event in json.loads(router.run("events", "--json")):
         if event["reason"] == "HandoverEnded":
             print(f"{row}: {event['message']}")

@@ -29,6 +29,11 @@ class Engines:
     settings: dict[str, float] = field(default_factory=dict)
     host_tier: int = 0
 
+    def tier_arguments(self) -> list[str]:
+        """Returns the flag for the host tier, which a node of HelixFlow would add by itself."""
+        config = {"kv_connector_extra_config": {"cpu_bytes_to_use": self.host_tier}}
+        return ["--kv-transfer-config", json.dumps(config)]
+
 
 DEFAULT_ENGINES = Engines()
 
@@ -215,7 +220,7 @@ def smg(
     binary: str, folder: pathlib.Path, gateways: int, characters_per_token: float, engines: Engines = DEFAULT_ENGINES
 ) -> Iterator[Router]:
     router = Router([], [], write_settings(folder, characters_per_token=characters_per_token, **engines.settings))
-    tier = ["--kv-transfer-config", json.dumps({"kv_connector_extra_config": {"cpu_bytes_to_use": engines.host_tier}})]
+    tier = engines.tier_arguments()
     ports = [free_port() for _ in range(REPLICAS)]
     with contextlib.ExitStack() as stack:
         for port in ports:

@@ -7,6 +7,7 @@ tokens. A file whose name ends in .xz is decompressed.
 
 import asyncio
 import functools
+import itertools
 import json
 import lzma
 import pathlib
@@ -17,14 +18,18 @@ import time
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from agent_client import Message, chat
+from agent_client import ChatError, Message, chat
 from agent_engine import BLOCK
 from agent_routers import Engines, Router
 
 # By default, engines and users run this many times as fast as real ones. The figures are scaled back, which also
 # multiplies the CPU time of the routers and of the stand-ins.
 SPEEDUP = 5
-WARM_UP_SECONDS, MEASURED_SECONDS, MAX_PAUSE_SECONDS = 225, 550, 300
+# The first users begin at once, and the last ones after this time.
+ARRIVAL_SECONDS = 112.5
+# After the measured time, open requests get so much longer. A router may hold one for half an hour.
+GRACE_SECONDS = 60
+RETRY_SECONDS = 2
 DECODE_TOKENS_PER_SECOND, STEP_SECONDS, MAX_STEPS = 60, 0.1, 400
 # The tools and instructions that all conversations begin with.
 SYSTEM_BLOCKS = 150
@@ -37,7 +42,7 @@ KV_BYTES_PER_TOKEN = 254
 
 
 def engines(speedup: int) -> dict[str, Engines]:
-    """Returns the engines without and with a host tier, by the suffix of their column."""
+    """Returns the plain engines, those with a host tier and those with an FP8 cache, by the suffix of their column."""
     settings = {
         "cache_tokens": 1_200_000,
         "bytes_per_token": KV_BYTES_PER_TOKEN,
@@ -46,7 +51,25 @@ def engines(speedup: int) -> dict[str, Engines]:
         "peer_tokens_per_second": 12.5e6 / KV_BYTES_PER_TOKEN * speedup,
         "step_seconds": STEP_SECONDS / speedup,
     }
-    return {"": Engines(settings), " + host": Engines(settings, host_tier=800_000_000)}
+    return {
+        "": Engines(settings),
+        "+host": Engines(settings, host_tier=800_000_000),
+        "+fp8": Engines({**settings, "cache_tokens": 2 * settings["cache_tokens"]}),
+    }
+
+
+@dataclass(frozen=True)
+class Crowd:
+    """The users of one row. Times are in seconds, without the speed-up."""
+
+    users: int
+    longest_pause: float = 300
+    warm_up: float = 225
+    measured: float = 550
+
+    @property
+    def seconds(self) -> float:
+        return self.warm_up + self.measured + GRACE_SECONDS
 
 
 class Request(NamedTuple):
@@ -107,48 +130,89 @@ def render(prompt: Prompt) -> list[Message]:
 class Replay:
     router: Router
     conversations: list[list[Request]]
+    crowd: Crowd
     speedup: int
     # The end of the warm-up.
     start: float
     waits: list[float] = field(default_factory=list)
+    # The time of each open request, by its session.
+    open_since: dict[str, float] = field(default_factory=dict)
     new_tokens: int = 0
+    failures: int = 0
 
-    async def converse(self, rng: random.Random, is_under_way: bool) -> bool:
+    async def ask(self, session: str, prompt: Prompt, steps: int) -> tuple[float, float]:
+        """Repeats a failed request, as agents do. Returns the times of the first attempt and of the first token."""
+        messages = render(prompt)
+        self.open_since[session] = time.monotonic()
+
+        while True:
+            try:
+                _, answered = await chat(self.router.ports[0], messages, steps, session)
+                return self.open_since.pop(session), answered
+            except (ChatError, ConnectionError) as error:
+                if not self.failures:
+                    print(f"a request has failed, and is repeated: {error}", file=sys.stderr)
+                self.failures += 1
+
+            await asyncio.sleep(RETRY_SECONDS / self.speedup)
+
+    async def converse(self, session: str, rng: random.Random, is_under_way: bool) -> bool:
         """Replays a conversation, and returns whether time is left."""
-        requests, sent_blocks = rng.choice(self.conversations), {0: SYSTEM_BLOCKS}
+        requests = rng.choice(self.conversations)
         first = rng.randrange(max(1, len(requests) - LAST_REQUESTS)) if is_under_way else 0
+        sent_blocks = {0: SYSTEM_BLOCKS}
+
         for index, prompt in enumerate(unfold(requests, rng)[first:], first):
-            pause = min(requests[index].pause, MAX_PAUSE_SECONDS) / self.speedup if index > first else 0
-            if time.monotonic() + pause > self.start + MEASURED_SECONDS / self.speedup:
+            pause = min(requests[index].pause, self.crowd.longest_pause) / self.speedup if index > first else 0
+            if time.monotonic() + pause > self.start + self.crowd.measured / self.speedup:
                 return False
             await asyncio.sleep(pause)
+
             steps = round(requests[index].output / DECODE_TOKENS_PER_SECOND / STEP_SECONDS)
-            asked, answered = await chat(self.router.ports[0], render(prompt), min(max(steps, 2), MAX_STEPS))
+            asked, answered = await self.ask(session, prompt, min(max(steps, 2), MAX_STEPS))
+
             before = sum(sent_blocks.values())
             sent_blocks.update((offset, max(blocks, sent_blocks.get(offset, 0))) for offset, blocks in prompt.items())
             if answered >= self.start:
                 self.waits.append((answered - asked) * self.speedup)
                 self.new_tokens += (sum(sent_blocks.values()) - before) * BLOCK
+
         return True
 
-    async def user(self, rng: random.Random) -> None:
-        await asyncio.sleep(rng.uniform(0, WARM_UP_SECONDS / 2 / self.speedup))
-        has_time = await self.converse(rng, is_under_way=True)
-        while has_time:
-            has_time = await self.converse(rng, is_under_way=False)
+    async def user(self, name: str) -> None:
+        rng = random.Random(name)
+        await asyncio.sleep(rng.uniform(0, ARRIVAL_SECONDS / self.speedup))
+
+        for number in itertools.count():
+            session = f"{name} {number}".replace(" ", "-")
+            if not await self.converse(session, rng, is_under_way=number == 0):
+                return
 
 
 async def replay(
-    conversations: list[list[Request]], users: int, speedup: int, router: Router, seed: int
+    conversations: list[list[Request]], crowd: Crowd, speedup: int, router: Router, seed: int
 ) -> dict[str, float]:
     filler()
-    run = Replay(router, conversations, speedup, time.monotonic() + WARM_UP_SECONDS / speedup)
+    run = Replay(router, conversations, crowd, speedup, time.monotonic() + crowd.warm_up / speedup)
     asyncio.get_running_loop().call_at(run.start, router.requests)
-    await asyncio.gather(*(run.user(random.Random(f"{users} {seed} {number}")) for number in range(users)))
+
+    users = [asyncio.create_task(run.user(f"{crowd.users} {seed} {number}")) for number in range(crowd.users)]
+    finished, unanswered = await asyncio.wait(users, timeout=crowd.seconds / speedup)
+    for user in finished:
+        user.result()
+
+    # A user without a whole answer counts with the wait so far. Otherwise a router would gain by starving people.
+    waits = run.waits + [(time.monotonic() - since) * speedup for since in run.open_since.values()]
+    for user in unanswered:
+        user.cancel()
+
     computed = sum(request["tokens"] - request["cached"] for request in router.requests())
-    percentiles = statistics.quantiles(run.waits, n=100)
+    percentiles = statistics.quantiles(waits, n=100, method="inclusive")
     return {
         "prefill ratio": computed / run.new_tokens,
-        "requests": len(run.waits),
+        "answers": len(run.waits),
+        "longest wait, s": max(waits),
+        "unanswered users": len(unanswered),
+        "failed requests": run.failures,
         **{f"first token p{rank}, s": percentiles[rank - 1] for rank in (50, 95, 99)},
     }
