@@ -7,13 +7,14 @@
 //! injection     faults of a process's network, disk and clock, for both
 //! kill_each     kills each process in turn
 //! load          closed-loop clients with repeatable prompts
-//! heat, route, prefill,
+//! agents, heat, route, prefill,
 //! scale         studies on a simulated fleet
 //! ```
 //!
 //! [`benchmark`] measures any running cluster and breaks nothing. An experiment touches only the processes of the cluster in the given
 //! data directory, on this machine. It cannot be pointed at a remote endpoint.
 
+pub mod agents;
 pub mod benchmark;
 pub mod cluster_file;
 mod error;

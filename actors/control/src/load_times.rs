@@ -99,6 +99,11 @@ impl LoadTimes {
         }
     }
 
+    /// Returns the prompt tokens that the engine computes in a second; 0 until that is measured.
+    pub fn prefill_rate(&self) -> u32 {
+        self.compute.per_token().map_or(0, |seconds| seconds.recip() as u32)
+    }
+
     /// Decides whether a live request pulls so many tokens from another replica, instead of computing them.
     pub fn decide_pull(&mut self, tokens: u32) -> bool {
         let Some(compute) = self.compute.per_token().filter(|_| tokens >= MIN_TOKENS) else {

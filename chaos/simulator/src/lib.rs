@@ -1,5 +1,6 @@
 //! A simulated fleet of GPUs under load. Governor and routing are the same pure code that runs in production.
 
+mod agents;
 mod arrivals;
 mod curve;
 mod engine;
@@ -18,6 +19,9 @@ mod scenario;
 mod serving;
 mod token_rate;
 
+pub use agents::{
+    AgentCrowd, AgentFleet, AgentOutcome, RecordedRequest, serve_agents, synthetic_conversations,
+};
 pub use arrivals::Arrivals;
 pub use curve::Curve;
 pub use engine::{Activity, CompletedRequest, EngineSpec, SimulatedEngine, SimulatedRequest, StepTime};

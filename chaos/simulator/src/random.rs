@@ -21,6 +21,7 @@ pub(crate) enum Stream {
     Turns,
     Bursts,
     Sessions,
+    Additions,
 }
 
 /// The step of SplitMix64: the fraction of the golden ratio.

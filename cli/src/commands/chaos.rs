@@ -1,6 +1,7 @@
 //! `helixflow chaos`: experiments on a local cluster or in a simulated fleet. They cannot be pointed at a remote
 //! endpoint.
 
+mod agents;
 mod experiments;
 mod heat;
 mod named_cluster;
@@ -56,6 +57,8 @@ pub(crate) enum Command {
     Heat(heat::HeatArgs),
     /// Compare routing policies in a simulated fleet, on synthetic workloads or on a request trace
     Route(route::RouteArgs),
+    /// Let more and more people with coding agents share a simulated fleet, with and without larger caches
+    Agents(agents::AgentsArgs),
     /// Compare autoscaling rules in a simulated fleet; fails if the HPA or Knative is both faster and cheaper than HelixFlow
     Scale(scale::ScaleArgs),
     /// Compare a simulated fleet with and without prefill replicas
@@ -100,6 +103,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::KillEach(args) => run_kill_each(&args),
         Command::Heat(args) => heat::run(&args),
         Command::Route(args) => route::run(&args),
+        Command::Agents(args) => agents::run(&args),
         Command::Scale(args) => scale::run(&args),
         Command::Power(args) => power::run(&args),
         Command::Prefill(args) => prefill::run(&args),

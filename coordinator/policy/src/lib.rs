@@ -4,7 +4,7 @@
 //! the commands of admins; [`placement`] plans moves of
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
-//! [`attempts`] decides when a request is given up; [`handover`] records handovers;
+//! [`capacity`] forecasts how many people fit into the caches; [`attempts`] decides when a request is given up; [`handover`] records handovers;
 //! [`replica_checks`] finds replicas that answer wrongly or slowly; [`problems`] lists what an admin should mend;
 //! [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
@@ -15,6 +15,7 @@ pub mod adapter_fit;
 pub mod attempts;
 pub mod autoscale;
 pub mod batch;
+pub mod capacity;
 pub mod check;
 pub mod deployment_setup;
 pub mod engine_check;

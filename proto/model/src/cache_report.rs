@@ -5,6 +5,16 @@ use std::time::Duration;
 
 use crate::Permille;
 
+/// A prompt with at most so many uncached tokens is quick, whatever is cached: one step of vLLM on a large GPU.
+const QUICK_TOKENS: u32 = 8192;
+/// A longer one is quick if it has so many cached tokens for each uncached one.
+const QUICK_CACHED_RATIO: u32 = 4;
+
+/// Returns whether a node lets a prompt pass those that take long to compute. Routing counts on the same rule.
+pub const fn is_quick_prefill(cached: u32, uncached: u32) -> bool {
+    uncached <= QUICK_TOKENS || uncached <= cached / QUICK_CACHED_RATIO
+}
+
 /// A prefix of a prompt, as a gateway has hashed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PromptPrefix {
@@ -111,6 +121,12 @@ pub struct CacheReport {
     pub can_warm_up: bool,
     /// Present if other engines can pull from this cache.
     pub peer: Option<KvPeer>,
+    /// Whether cached turns pass the uncached prompts in the replica's queue.
+    pub serves_cached_first: bool,
+    /// The tokens that the GPUs' cache holds, as an attached engine has reported them; 0 if it has not.
+    pub gpu_tokens: u64,
+    /// The prompt tokens that the engine computes in a second; 0 until the node has measured that.
+    pub prefill_rate: u32,
 }
 
 impl CacheReport {

@@ -41,6 +41,7 @@ pub use adapter::{AdapterFailure, AdapterLoad, AdapterTraits, AdapterWeights, Lo
 pub use backoff::Backoff;
 pub use cache_report::{
     CacheLosses, CacheReport, CacheTier, Eviction, KvPeer, PromptPrefix, TierReport, UsedPrefix,
+    is_quick_prefill,
 };
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
 #[expect(deprecated, reason = "programs of earlier releases import these names")]

@@ -224,8 +224,22 @@ impl From<v1::CacheTierReport> for TierReport {
 }
 
 impl From<CacheReport> for v1::CacheReport {
-    fn from(CacheReport { recent, working_set, losses, can_warm_up, peer }: CacheReport) -> Self {
+    fn from(report: CacheReport) -> Self {
+        let CacheReport {
+            recent,
+            working_set,
+            losses,
+            can_warm_up,
+            peer,
+            serves_cached_first,
+            gpu_tokens,
+            prefill_rate,
+        } = report;
+
         Self {
+            serves_cached_first,
+            gpu_tokens,
+            prefill_tokens_per_second: prefill_rate,
             can_warm_up,
             peer: peer.map(Into::into),
             recent_hashes: recent.iter().map(|prefix| prefix.hash).collect(),
@@ -253,6 +267,9 @@ impl From<v1::CacheReport> for CacheReport {
         Self {
             working_set: wire.working_set_tokens,
             can_warm_up: wire.can_warm_up,
+            serves_cached_first: wire.serves_cached_first,
+            gpu_tokens: wire.gpu_tokens,
+            prefill_rate: wire.prefill_tokens_per_second,
             peer: wire.peer.and_then(|peer| peer.try_into().ok()),
             losses: CacheLosses {
                 age: wire.age_ms.map(Duration::from_millis),
@@ -331,6 +348,9 @@ mod tests {
         CacheReport {
             recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
             working_set: 21,
+            serves_cached_first: true,
+            gpu_tokens: 32,
+            prefill_rate: 33,
             can_warm_up: true,
             peer: Some(KvPeer { address: "[fd00::1]:30".parse().unwrap(), layout: 31 }),
             losses: CacheLosses {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{CacheTier, DataRank, PromptPrefix};
+use helixflow_model::{CacheTier, DataRank, PromptPrefix, is_quick_prefill};
 
 use super::cache_state::Retained;
 use super::prefix_memory::ENTRIES;
@@ -79,6 +79,8 @@ pub(super) struct Affinity {
     /// The wait for other prompts at the replica with the longest prefix, unless that is popular. At an overloaded replica, only a
     /// conversation waits.
     backlog: Duration,
+    /// Whether the prompt passes that backlog there, as the cached turn of a conversation.
+    passes_backlog: bool,
     /// Whether it needs a new home: it has no prefix of its own anywhere, or only at overloaded replicas.
     needs_room: bool,
     /// As in [`PrefixMemory`].
@@ -143,6 +145,12 @@ impl Affinity {
         found.needs_room =
             homes.clone().all(|(home, _)| home.is_overloaded()) && prompt.fixed().next().is_some();
 
+        found.passes_backlog = homes.clone().any(|(home, hit)| {
+            home.cache.serves_cached_first
+                && hit.continues_conversation
+                && is_quick_prefill(hit.cached, hit.prompt.saturating_sub(hit.cached))
+        });
+
         // In a crowded fleet, a few long prompts form a queue at one replica after the other. A conversation that left each such queue
         // would be computed again, and cause the next one.
         let awaited = homes.filter(|(home, hit)| hit.continues_conversation || !home.is_overloaded());
@@ -186,7 +194,12 @@ impl Affinity {
         let cached = u64::from(hit.cached);
         let lost = u64::from(self.longest).saturating_sub(cached);
         let time = |tokens: u64| candidate.prefill_time(u32::try_from(tokens).unwrap_or(u32::MAX));
-        let patience = self.backlog.min(time(lost * BACKLOG_PATIENCE));
+
+        // The backlog is a part of the home's expected time. Adding it to the other candidates takes it out of the comparison.
+        let patience = match lost {
+            1.. if self.passes_backlog => self.backlog,
+            _ => self.backlog.min(time(lost * BACKLOG_PATIENCE)),
+        };
         let lost = lost * if self.is_popular { 1 } else { LOST_TOKEN_WEIGHT } * PERMILLE;
 
         // Where prompts do not come again, an eviction costs nothing.

@@ -22,6 +22,7 @@ pub(super) struct CacheState {
     /// The mean working set of its version.
     mean: u64,
     pub(super) can_warm_up: bool,
+    pub(super) serves_cached_first: bool,
     pub(super) peer: Option<KvPeer>,
 }
 
@@ -59,6 +60,7 @@ impl FleetCaches {
             excess,
             mean: self.mean,
             can_warm_up: cache.can_warm_up,
+            serves_cached_first: cache.serves_cached_first,
             peer: cache.peer,
         }
     }

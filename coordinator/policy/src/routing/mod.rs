@@ -17,6 +17,7 @@
 //! handover      keeps a conversation on a stopping replica until it is warm on its successor
 //! conversation  finds the previous turn of a prompt, and the first changed message
 //! cache_miss    the reason for a prompt's computed tokens
+//! reuse         the parts of a prompt that earlier requests have had, and their pauses
 //! adapter       the replicas that can serve a LoRA adapter, and the cost of loading it
 //! prefill       whether a prefill replica computes a prompt, and which
 //! energy        what a replica draws, and the share of each request
@@ -68,6 +69,7 @@ mod pool;
 mod prefill;
 mod prefix;
 mod prefix_memory;
+mod reuse;
 mod slow_start;
 mod stream_failover;
 mod table;

@@ -90,6 +90,17 @@ fn a_long_conversation_stays_unless_the_wait_costs_more_than_its_cache() {
 }
 
 #[test]
+fn a_cached_turn_does_not_leave_a_backlog_that_it_passes() {
+    let mut gateway = Gateway::after(&chat("a", 50, None), 2);
+    replica_of(&mut gateway.reports, 2).cache.serves_cached_first = true;
+    gateway.at_second =
+        InFlight { requests: 1, awaiting_first_token: 1, prompt_tokens: 3_000_000, is_silent: false };
+
+    assert_eq!(gateway.nodes(&chat("a", 51, None)), [2].into());
+    assert_eq!(gateway.nodes(&chat("new", 51, None)), [1, 3].into());
+}
+
+#[test]
 fn an_overloaded_replica_gives_conversations_to_an_empty_one_but_not_to_a_full_one() {
     let mut gateway = Gateway::after(&chat("a", 50, None), 2);
     let next = chat("a", 51, None);

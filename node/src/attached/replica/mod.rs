@@ -202,7 +202,16 @@ impl AttachedReplica {
 
         // Other engines would ask for the blocks of the first epoch, which are the abandoned ones.
         let peer = pull_site.filter(|_| traffic.cache_epoch() == 0).map(|site| site.own);
-        CacheReport { losses, peer, can_warm_up: self.can_warm_up, ..CacheReport::default() }
+
+        CacheReport {
+            losses,
+            peer,
+            can_warm_up: self.can_warm_up,
+            serves_cached_first: true,
+            gpu_tokens: traffic.kv_tokens(),
+            prefill_rate: traffic.queue.cache.times(|times| times.prefill_rate()),
+            ..CacheReport::default()
+        }
     }
 
     /// Begins to serve as the head of its current group.

@@ -131,11 +131,14 @@ fn plan_pull(calls: &Calls, request: &BackendRequest, own_tokens: u32) -> Option
 fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
     let hint = request.cache_hint;
     let tokens = request.prompt_tokens();
+    let cached_tokens = cached.unwrap_or(hint.cached_tokens).min(tokens);
+
     QueuedRequest {
         tenant: request.tenant.unwrap_or_default().0,
         priority: request.priority,
         sequences: request.open_choices().count() as u32,
-        uncached: tokens.saturating_sub(cached.unwrap_or(hint.cached_tokens)),
+        cached: cached_tokens,
+        uncached: tokens - cached_tokens,
         is_resumed: request.generated.iter().any(|tokens| !tokens.is_empty()),
         continues_session: hint.continues_session
             && cached.is_none_or(|cached| cached > hint.cached_tokens / 2),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::PrefixLog;
-use helixflow_model::{CacheLosses, CacheReport, PromptPrefix};
+use helixflow_model::{CacheReport, PromptPrefix};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -45,13 +45,16 @@ impl UsedPrefixes {
     }
 
     /// Completes the engine's part of the report. No cache is older than the time for which its engine has served.
-    pub(crate) fn report(&self, CacheReport { losses, can_warm_up, peer, .. }: CacheReport) -> CacheReport {
+    pub(crate) fn report(&self, mut report: CacheReport) -> CacheReport {
         let now = self.origin.elapsed();
         let served_for = self.earlier_age + now;
 
-        let losses =
-            CacheLosses { age: Some(losses.age.map_or(served_for, |age| age.min(served_for))), ..losses };
-        CacheReport { can_warm_up, peer, ..self.log.lock().report(losses, now) }
+        report.losses.age = Some(report.losses.age.map_or(served_for, |age| age.min(served_for)));
+
+        let of_log = self.log.lock().report(report.losses, now);
+        report.recent = of_log.recent;
+        report.working_set = of_log.working_set;
+        report
     }
 }
 
