@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 21] = [
+const FILES: [&str; 22] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -14,6 +14,7 @@ const FILES: [&str; 21] = [
     "helixflow/v1/weights.proto",
     "helixflow/v1/telemetry.proto",
     "helixflow/v1/problems.proto",
+    "helixflow/v1/capacity.proto",
     "helixflow/v1/cluster.proto",
     "helixflow/v1/models.proto",
     "helixflow/v1/deployments.proto",

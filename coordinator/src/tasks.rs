@@ -612,6 +612,7 @@ impl Tasks {
             cache: stores.cache.clone(),
             responses: Arc::clone(&stores.responses),
             conversations: Arc::clone(&stores.conversations),
+            traffic: Arc::clone(&self.health.traffic),
             batches: Arc::clone(&stores.batches),
             queue_timeout: self.config.queue_timeout_s.map(|limit| Duration::from_secs(limit.get().into())),
             hold_timeout: Duration::from_secs(self.config.hold_timeout_s.into()),

@@ -95,6 +95,7 @@
 /helixflow.v1.OperationsService/DescribeProcess: [Operator]
 /helixflow.v1.OperationsService/DescribeStorage: [Coordinator]
 /helixflow.v1.OperationsService/FetchWeights: [Operator]
+/helixflow.v1.OperationsService/ForecastCapacity: [Operator]
 /helixflow.v1.OperationsService/KillEngine: [Operator]
 /helixflow.v1.OperationsService/LiftBlocks: [Operator]
 /helixflow.v1.OperationsService/ListAllBatches: [Operator]

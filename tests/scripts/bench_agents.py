@@ -15,7 +15,8 @@ undisturbed, rollout, drain, killed
 
 The columns are HelixFlow, SMG, Dynamo and Dynamo-tuned. HelixFlow-ranks has two replicas of two data-parallel ranks.
 With recorded conversations, a column that ends in +host has a host tier, and one with +fp8 twice the cache.
-The prefill ratio is the computed prompt tokens, divided by those that were new.
+The prefill ratio is the computed prompt tokens, divided by those that were new. HelixFlow also prints what
+`helixflow model capacity` forecasts from the measured time.
 
 The routers take turns in each round, and the table has the median of the rounds. The figures of HelixFlow and Dynamo
 include tokenizing. SMG leaves that to the engine, where the stand-in charges nothing for it.
@@ -40,6 +41,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import agent_dynamo
+import agent_forecast
 import agent_moves
 import agent_routers
 import agent_traces
@@ -234,7 +236,7 @@ def measure_recorded(arguments: argparse.Namespace, row: str) -> Results:
         crowd = RECORDED_ROWS[row]
         columns = choose_columns(arguments, row)
         start_column = functools.partial(start, arguments, row)
-        work = functools.partial(agent_traces.replay, arguments.conversations, crowd, arguments.speedup)
+        work = functools.partial(agent_forecast.replay, arguments.conversations, crowd, arguments.speedup)
     else:
         crowd = agent_moves.CROWD
         names = ["after"] if row == "undisturbed" else agent_moves.COLUMNS

@@ -21,13 +21,13 @@ pub fn python_that_names_its_user() -> Value {
     json!(["/bin/sh", "-c", r#"printf "HELIXFLOW_ENGINE_FACTS $0\n" "${USER:-unknown}""#, facts.to_string()])
 }
 
-/// Installs a version that has the flags of the shipped configuration except `without`, and these architectures with their model types.
+/// Installs a version that has the flags of the shipped configuration and of the host tier except `without`, and these architectures with their model types.
 #[expect(clippy::disallowed_methods, reason = "a real process reads the file")]
 pub fn install(folder: &Path, version: &str, models: &[(&str, &str)], without: &str) -> Result<()> {
     let shipped = std::fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
     let flags = shipped
         .split('"')
-        .chain(["--trust-remote-code"])
+        .chain(["--trust-remote-code", "--kv-transfer-config"])
         .filter(|word| word.starts_with("--") && *word != without);
 
     let (classes, types): (Vec<&str>, Vec<&str>) = models.iter().copied().unzip();

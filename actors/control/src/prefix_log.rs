@@ -12,7 +12,7 @@ const WORKING_SET: Duration = Duration::from_secs(60);
 /// After this idle time a prefix counts half, after twice that a third, and so on. At full weight, a long session that has ended would
 /// outweigh several new ones, and those would crowd on the replica that was emptiest before.
 const DISCOUNT_STEP: Duration = Duration::from_secs(5);
-/// A prefix is remembered for as long as gateways keep a conversation, unless the log is half full.
+/// A prefix is remembered for this long, unless the log is half full. A warm-up learns of older ones only when it evicts them.
 const MEMORY: Duration = Duration::from_secs(300);
 const MAX_ENTRIES: usize = 1 << 14;
 

@@ -77,6 +77,7 @@ impl AgentFleet {
             gpu_tokens: of_all(self.gpu_tokens),
             tokens: of_all(self.gpu_tokens.max(self.host_tokens)),
             prefill_rate: of_all(self.prefill_rate),
+            replicas: self.replicas.into(),
         }
     }
 }
@@ -173,7 +174,7 @@ pub fn serve_agents(
         simulation.advance_replicas(now);
     }
 
-    Ok(simulation.outcome(end))
+    Ok(simulation.outcome(fleet, end))
 }
 
 struct Simulation<'a> {
@@ -262,7 +263,7 @@ impl Simulation<'_> {
         }
     }
 
-    fn outcome(self, end: Duration) -> AgentOutcome {
+    fn outcome(self, fleet: AgentFleet, end: Duration) -> AgentOutcome {
         let answers = self.waits.len();
 
         let mut waits = self.waits;
@@ -274,7 +275,7 @@ impl Simulation<'_> {
             unanswered: (waits.len() - answers) as u32,
             waits,
             prefill_ratio: self.computed_tokens as f64 / self.new_tokens.max(1) as f64,
-            observed: TrafficSpan { traffic: self.traffic, length: self.crowd.measured },
+            observed: TrafficSpan::new(self.traffic, self.crowd.measured, fleet.capacity()),
         }
     }
 }

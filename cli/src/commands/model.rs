@@ -1,6 +1,8 @@
 //! `helixflow model`: the models of the catalogue, their files, and the models that a cluster serves.
 
 mod blocks;
+mod cache_options;
+mod capacity;
 mod deploy;
 mod engine_options;
 mod list;
@@ -94,6 +96,12 @@ pub(crate) enum Command {
     Add(deploy::AddArgs),
     /// Check a served model as its clients use it: chats, tools, long prompts and caches
     Test(trial::Args),
+    /// Estimate how many people a served model carries, and what a larger cache or another replica would change
+    #[command(
+        after_help = "The estimate comes from the last day's traffic. A conversation in progress counts as a person. The prefill ratio is the\n\
+            computed prompt tokens divided by the new ones, and the prefill load is the share of the engines' time that they take."
+    )]
+    Capacity(capacity::Args),
     /// Set the number of replicas of a served model, or let it follow the demand
     #[command(after_help = "  helixflow model scale coder 4                 four replicas\n  \
             helixflow model scale coder --min 0 --max 4   up to four, and none while the model is idle")]
@@ -174,6 +182,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         }
         Command::Add(args) => deploy::add(&args)?,
         Command::Test(args) => return trial::run(&args),
+        Command::Capacity(args) => capacity::run(&args)?,
         Command::Scale(args) => scale::run(&args)?,
         Command::Rollout(args) => return deploy::roll_out(&args),
         Command::Rollback { id, target } => return deploy::roll_back(&id, &target),

@@ -84,6 +84,7 @@ operator:
   - /helixflow.v1.OperationsService/CheckReplicas
   - /helixflow.v1.OperationsService/DescribeProcess
   - /helixflow.v1.OperationsService/FetchWeights
+  - /helixflow.v1.OperationsService/ForecastCapacity
   - /helixflow.v1.OperationsService/KillEngine
   - /helixflow.v1.OperationsService/LiftBlocks
   - /helixflow.v1.OperationsService/ListAllBatches

@@ -97,6 +97,7 @@ use request::error::RequestError;
 use request::images::ImageLoader;
 use request::limits::{MAX_MESSAGE, MAX_REQUEST};
 
+pub use accounting::traffic_log::TrafficLog;
 pub use accounting::usage::{permitted_regions, shorten};
 pub use admission::active::ActiveRequests;
 pub use admission::quotas;
@@ -150,6 +151,8 @@ pub struct GatewaySetup {
     pub responses: Arc<ResponseStore>,
     /// The conversations that this coordinator keeps for handovers.
     pub conversations: Arc<RecentConversations>,
+    /// Gets the counts of the answered prompts.
+    pub traffic: Arc<TrafficLog>,
     /// The files and batches.
     pub batches: Arc<Batches>,
     /// The hosts from which images are downloaded.
@@ -209,6 +212,7 @@ impl Gateway {
 
         dispatch.cache.clone_from(&setup.cache);
         dispatch.conversations = Arc::clone(&setup.conversations);
+        dispatch.traffic = Some(Arc::clone(&setup.traffic));
         dispatch.queue_timeout = setup.queue_timeout;
         dispatch.wake_queue = Arc::new(WakeQueue::new(setup.hold_timeout));
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));

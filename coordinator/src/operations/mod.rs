@@ -1,7 +1,8 @@
 //! `OperationsService`: events, engine logs, diagnostics, test notifications, cached weights, power budgets, batches, blocked requests,
-//! restarts, checks of replicas, the removal of nodes and unknown engines, unready models, and this coordinator's health.
+//! restarts, checks of replicas, forecasts of capacity, the removal of nodes and unknown engines, unready models, and this coordinator's health.
 
 mod blocks;
+mod capacity;
 mod diagnostics;
 mod logs;
 mod restarts;
@@ -21,14 +22,15 @@ use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, CheckReplicasRequest,
     CheckReplicasResponse, ClusterEvent, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest,
-    DescribeProcessRequest, DescribeStorageRequest, GpuRecordingPage, KillEngineRequest, KillEngineResponse,
-    LiftBlocksRequest, LiftBlocksResponse, ListBatchesRequest, ListBatchesResponse, ListBlocksRequest,
-    ListBlocksResponse, ListEventsRequest, ListEventsResponse, ListRestartsRequest, ListRestartsResponse,
-    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ProcessDescription, ReadGpuRecordingRequest,
-    ReadLogsRequest, RecheckGpusRequest, RecheckGpusResponse, RemoveNodeRequest, RemoveNodeResponse,
-    RestartModelRequest, RestartModelResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse,
-    StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
-    TestNotificationsResponse, UnreadyModel, WeightsRequest, WeightsResponse,
+    DescribeProcessRequest, DescribeStorageRequest, ForecastCapacityRequest, ForecastCapacityResponse,
+    GpuRecordingPage, KillEngineRequest, KillEngineResponse, LiftBlocksRequest, LiftBlocksResponse,
+    ListBatchesRequest, ListBatchesResponse, ListBlocksRequest, ListBlocksResponse, ListEventsRequest,
+    ListEventsResponse, ListRestartsRequest, ListRestartsResponse, ListUnreadyModelsRequest,
+    ListUnreadyModelsResponse, ProcessDescription, ReadGpuRecordingRequest, ReadLogsRequest,
+    RecheckGpusRequest, RecheckGpusResponse, RemoveNodeRequest, RemoveNodeResponse, RestartModelRequest,
+    RestartModelResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse, StopUnknownEnginesRequest,
+    StopUnknownEnginesResponse, TestNotificationsRequest, TestNotificationsResponse, UnreadyModel,
+    WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::{Consistency, Handle};
 use tonic::{Request, Response, Status};
@@ -247,9 +249,18 @@ impl OperationsService for Service {
 
     async fn describe_health(
         &self,
-        _: Request<DescribeHealthRequest>,
+        request: Request<DescribeHealthRequest>,
     ) -> Result<Response<CoordinatorHealth>, Status> {
-        Ok(Response::new(self.health.own()))
+        Ok(Response::new(self.health.answer_poll(request.into_inner())))
+    }
+
+    async fn forecast_capacity(
+        &self,
+        request: Request<ForecastCapacityRequest>,
+    ) -> Result<Response<ForecastCapacityResponse>, Status> {
+        let state = Arc::clone(&self.raft.state().borrow());
+        let forecasts = capacity::forecasts(&state, &self.routing, &self.health.traffic, request.get_ref())?;
+        Ok(Response::new(ForecastCapacityResponse { forecasts }))
     }
 
     async fn test_notifications(

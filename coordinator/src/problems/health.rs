@@ -1,5 +1,5 @@
 //! The health of all coordinators: their disks, clocks, certificates, backups, webhooks and links. Each coordinator polls the others, because one with
-//! a full disk cannot write to the Raft log.
+//! a full disk cannot write to the Raft log. The same polls copy the counts of prompts, so that every coordinator knows the whole traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use helixflow_env::Env;
 use helixflow_env::net::{Tls, grpc};
+use helixflow_gateway::TrafficLog;
 use helixflow_model::{CoordinatorId, NodeId, RequestId, Role};
+use helixflow_policy::capacity::TrafficHistory;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -24,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use super::wire::{traffic_from_wire, traffic_to_wire};
 use super::write_probe::WriteProbe;
 use crate::clock::AgreedClock;
 use crate::config::CoordinatorConfig;
@@ -53,6 +56,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) backup: watch::Sender<BackupOutcome>,
     /// The nodes that this coordinator hears or reaches only through others.
     pub(crate) relayed_nodes: watch::Sender<BTreeSet<NodeId>>,
+    pub(crate) traffic: Arc<TrafficLog>,
     /// `None` for a coordinator that has not answered the last poll.
     others: watch::Sender<BTreeMap<CoordinatorId, Option<Answer>>>,
 }
@@ -84,6 +88,7 @@ impl HealthMonitor {
             id: config.id,
             data_dir: config.data_dir.clone(),
             has_database: config.records.postgres.is_some(),
+            traffic: TrafficLog::new(config.id, Arc::clone(&env.wall_clock)),
             env,
             recorder,
             tls,
@@ -127,7 +132,16 @@ impl HealthMonitor {
             backup_error: self.backup.borrow().clone().map(|outcome| outcome.err().unwrap_or_default()),
             webhooks: self.receivers.last_errors(),
             relayed_nodes: self.relayed_nodes.borrow().iter().map(|node| node.0).collect(),
+            traffic: Vec::new(),
         }
+    }
+
+    /// Answers the poll of another coordinator.
+    pub(crate) fn answer_poll(&self, request: DescribeHealthRequest) -> CoordinatorHealth {
+        let share = |first_minute| self.traffic.with_history(|history, _| history.share(first_minute));
+        let traffic = request.traffic_from_minute.map(share).unwrap_or_default();
+
+        CoordinatorHealth { traffic: traffic.into_iter().map(traffic_to_wire).collect(), ..self.own() }
     }
 
     /// Returns the health of this coordinator and of those that the last poll has asked.
@@ -169,6 +183,8 @@ impl HealthMonitor {
 
     async fn poll_others(&self, state: watch::Receiver<Arc<ClusterState>>, hello: Hello) {
         let mut channels: BTreeMap<(CoordinatorId, String), Option<Channel>> = BTreeMap::new();
+        let mut first_minutes: BTreeMap<CoordinatorId, u64> = BTreeMap::new();
+
         loop {
             sleep(POLL_INTERVAL).await;
             let state = Arc::clone(&state.borrow());
@@ -183,20 +199,56 @@ impl HealthMonitor {
 
             let open = channels.iter().filter_map(|((id, _), channel)| Some((*id, channel.clone()?)));
             let ask = async |(id, channel)| {
-                let health = describe_health(&self.env, channel, &hello).await.ok();
+                let traffic_from_minute = Some(first_minutes.get(&id).copied().unwrap_or_default());
+                let message = DescribeHealthRequest { traffic_from_minute };
+                let health = describe_health(&self.env, channel, &hello, message).await.ok();
                 (id, health.map(|health| Answer { health, at: Instant::now() }))
             };
-            let answers = join_all(open.map(ask).collect::<Vec<_>>()).await;
+            let mut answers = join_all(open.map(ask).collect::<Vec<_>>()).await;
+            first_minutes = self.copy_traffic(&mut answers, &first_minutes, &state);
 
             self.clock.compare(answers.iter().filter_map(|(_, answer)| answer.as_ref()?.clock_unix_ms()));
             self.others.send_replace(answers.into_iter().collect());
         }
     }
+
+    /// Moves the counts of prompts from the answers into the history. Returns the minute from which each coordinator is asked next.
+    fn copy_traffic(
+        &self,
+        answers: &mut [(CoordinatorId, Option<Answer>)],
+        asked_from: &BTreeMap<CoordinatorId, u64>,
+        state: &ClusterState,
+    ) -> BTreeMap<CoordinatorId, u64> {
+        let served: BTreeSet<_> = state.pools().map(|pool| &pool.key.id).collect();
+        let mut first_minutes = BTreeMap::new();
+
+        self.traffic.with_history(|history, now| {
+            for (id, answer) in answers {
+                let Some(answer) = answer else {
+                    first_minutes.extend(asked_from.get(id).map(|minute| (*id, *minute)));
+                    continue;
+                };
+
+                let minutes: Vec<_> = answer.health.traffic.drain(..).filter_map(traffic_from_wire).collect();
+                first_minutes.insert(*id, TrafficHistory::next_to_ask(&minutes, now));
+                history.learn(minutes);
+            }
+
+            history.forget(now, |pool| served.contains(pool));
+        });
+
+        first_minutes
+    }
 }
 
-async fn describe_health(env: &Env, channel: Channel, hello: &Hello) -> Result<CoordinatorHealth, Status> {
+async fn describe_health(
+    env: &Env,
+    channel: Channel,
+    hello: &Hello,
+    message: DescribeHealthRequest,
+) -> Result<CoordinatorHealth, Status> {
     let mut client = OperationsServiceClient::new(HelloClient::new(channel.clone(), hello.clone()));
-    match in_time(client.describe_health(request(env, DescribeHealthRequest {}))).await {
+    match in_time(client.describe_health(request(env, message))).await {
         // A coordinator before 0.1.6 describes only its storage, and permits no call that it does not know.
         Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
             let storage = describe_storage(env, channel, hello).await?;

@@ -105,6 +105,9 @@ impl Problems {
             refused: duplicate.refused,
         });
 
+        let last_quarters =
+            |health: &HealthMonitor| health.traffic.with_history(|history, now| history.last_quarters(now));
+
         ProblemInputs {
             state,
             now: now.saturating_duration_since(self.started),
@@ -127,6 +130,7 @@ impl Problems {
             unreachable: reports.unreachable().clone(),
             duplicates: duplicates.collect(),
             power: power::usage(state, &reports, now),
+            traffic: self.health.as_ref().map(last_quarters).unwrap_or_default(),
             shortfalls,
         }
     }

@@ -1,8 +1,9 @@
-//! Converts problems and the health of coordinators to and from their messages.
+//! Converts problems, the health of coordinators and their counts of prompts to and from their messages.
 
 use std::time::Duration;
 
-use helixflow_model::{CoordinatorId, NodeId};
+use helixflow_model::{CoordinatorId, ModelId, NodeId};
+use helixflow_policy::capacity::{PromptTraffic, TrafficMinute};
 use helixflow_policy::problems::{ClusterProblem, CoordinatorHealth, ProblemSeverity};
 use helixflow_proto::v1;
 
@@ -43,4 +44,40 @@ pub(super) fn health_from_wire(
         webhooks: wire.webhooks.into_iter().map(|(name, text)| (name, error(text))).collect(),
     });
     (id, health)
+}
+
+pub(super) fn traffic_to_wire(
+    TrafficMinute { minute, gateway, pool, traffic }: TrafficMinute,
+) -> v1::TrafficMinute {
+    v1::TrafficMinute {
+        minute,
+        gateway: gateway.0,
+        pool: pool.to_string(),
+        requests: traffic.requests,
+        new_tokens: traffic.new_tokens,
+        reused_tokens: traffic.reused_tokens,
+        computed_tokens: traffic.computed_tokens,
+        running_token_seconds: traffic.running_token_seconds,
+        working_ms: traffic.working_ms,
+        waiting_ms: traffic.waiting_ms,
+    }
+}
+
+pub(super) fn traffic_from_wire(wire: v1::TrafficMinute) -> Option<TrafficMinute> {
+    let traffic = PromptTraffic {
+        requests: wire.requests,
+        new_tokens: wire.new_tokens,
+        reused_tokens: wire.reused_tokens,
+        computed_tokens: wire.computed_tokens,
+        running_token_seconds: wire.running_token_seconds,
+        working_ms: wire.working_ms,
+        waiting_ms: wire.waiting_ms,
+    };
+
+    Some(TrafficMinute {
+        minute: wire.minute,
+        gateway: CoordinatorId(wire.gateway),
+        pool: ModelId::new(wire.pool).ok()?,
+        traffic,
+    })
 }

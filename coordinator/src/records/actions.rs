@@ -169,10 +169,11 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 28] = [
+    const NO_ACTIONS: [&str; 29] = [
         "CheckReplicas",
         "ListRestarts",
         "ListBlocks",
+        "ForecastCapacity",
         "ListPeople",
         "DescribeBinary",
         "ListAllBatches",

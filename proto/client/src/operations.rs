@@ -7,11 +7,12 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
-    CheckReplicasRequest, DescribeProcessRequest, Duty, Fence, KillEngineRequest, LiftBlocksRequest,
-    ListBlocksRequest, ListEventsRequest, ListEventsResponse, ListRestartsRequest, LogBatch, NodeWeights,
-    ProcessDescription, ReadGpuRecordingRequest, ReadLogsRequest, RecheckGpusRequest, RecheckGpusResponse,
-    RemoveNodeRequest, ReplicaCheck, RequestBlock, RestartModelRequest, SetPowerBudgetsRequest,
-    SetSchedulingRequest, TestNotificationsRequest, TestNotificationsResponse, WeightsRequest,
+    CapacityForecast, CheckReplicasRequest, DescribeProcessRequest, Duty, Fence, ForecastCapacityRequest,
+    KillEngineRequest, LiftBlocksRequest, ListBlocksRequest, ListEventsRequest, ListEventsResponse,
+    ListRestartsRequest, LogBatch, NodeWeights, ProcessDescription, ReadGpuRecordingRequest, ReadLogsRequest,
+    RecheckGpusRequest, RecheckGpusResponse, RemoveNodeRequest, ReplicaCheck, RequestBlock,
+    RestartModelRequest, SetPowerBudgetsRequest, SetSchedulingRequest, TestNotificationsRequest,
+    TestNotificationsResponse, WeightsRequest,
 };
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -153,6 +154,16 @@ impl Client {
     pub async fn blocks(&self) -> Result<Vec<RequestBlock>, ClientError> {
         let call = async |channel, request| OperationsServiceClient::new(channel).list_blocks(request).await;
         Ok(self.call(ListBlocksRequest {}, CallKind::ReadOnly, call).await?.0.blocks)
+    }
+
+    /// Estimates how many people each model carries, from the last day's traffic.
+    pub async fn forecast_capacity(
+        &self,
+        request: ForecastCapacityRequest,
+    ) -> Result<Vec<CapacityForecast>, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).forecast_capacity(request).await;
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0.forecasts)
     }
 
     /// Orders restarts of a model's replicas, or withdraws them. Returns those replicas.

@@ -75,7 +75,7 @@ const TABLE: [Row; 47] = [
     row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "SetPowerBudgets", "ListWeights", "FetchWeights", "PruneWeights"]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles", "DescribeProcess", "KillEngine", "TestNotifications"]),
     row("helixflow.v1.OperationsService", &[Operator], &["StopUnknownEngines", "ListBlocks", "LiftBlocks", "RestartModel", "ListRestarts", "CheckReplicas"]),
-    row("helixflow.v1.OperationsService", &[Operator], &["RecheckGpus", "ReadGpuRecording"]),
+    row("helixflow.v1.OperationsService", &[Operator], &["RecheckGpus", "ReadGpuRecording", "ForecastCapacity"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage", "DescribeHealth"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
@@ -93,7 +93,7 @@ const TABLE: [Row; 47] = [
 ];
 
 /// What a read-only API key permits, besides the methods for anybody. None of it changes anything, or shows a secret or a prompt.
-const FOR_VIEWERS: [&str; 12] = [
+const FOR_VIEWERS: [&str; 13] = [
     "/helixflow.v1.ClusterService/Status",
     "/helixflow.v1.ClusterService/ListCoordinators",
     "/helixflow.v1.ClusterService/Plan",
@@ -102,6 +102,7 @@ const FOR_VIEWERS: [&str; 12] = [
     "/helixflow.v1.ClusterService/ListKeys",
     "/helixflow.v1.DeploymentService/ListDeployments",
     "/helixflow.v1.OperationsService/ListEvents",
+    "/helixflow.v1.OperationsService/ForecastCapacity",
     "/helixflow.v1.InferenceService/Explain",
     "/helixflow.v1.InferenceService/ListModels",
     "/v1/status",

@@ -10,7 +10,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use helixflow_tests::cluster::{TestCluster, new_data_dir};
-use helixflow_tests::program::stdout_of;
+use helixflow_tests::program::{check_refusal, stdout_of};
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
 
@@ -202,5 +202,27 @@ fn a_conversation_finds_its_cache_through_every_gateway() -> Result<()> {
     let replicas: BTreeSet<_> = computed(&log)?.iter().map(|call| call["port"].as_u64()).collect();
     assert!(replicas.len() > 1, "new sessions spread");
 
-    Ok(())
+    the_forecast_has_the_requests_of_all_gateways(&cluster, 3 * conversations.len())
+}
+
+fn the_forecast_has_the_requests_of_all_gateways(cluster: &TestCluster, requests: usize) -> Result<()> {
+    let forecast = cluster.wait_for_some("the counts of all gateways", |cluster| {
+        let forecast = cluster.json(&["model", "capacity", "agent", "--json"]).ok()?[0].take();
+        (forecast["requests"] == requests).then_some(forecast)
+    })?;
+
+    let scenario = |change: &str| {
+        let mut scenarios = forecast["scenarios"].as_array().into_iter().flatten();
+        scenarios.find(|scenario| scenario["change"] == change).context("a scenario")
+    };
+
+    // Each engine has reported the whole blocks of its 100,000 tokens.
+    assert_eq!(scenario("none")?["cache_tokens"], 3 * 99_968);
+    assert_eq!(scenario("replica")?["cache_tokens"], 4 * 99_968);
+    assert_eq!(scenario("none")?["prefill_ratio"], 1.0, "{forecast}");
+
+    let table = stdout_of(cluster.run(&["model", "capacity"])?)?;
+    assert!(table.contains("more people fit") && table.contains("with 4 replicas"), "{table}");
+
+    check_refusal(&cluster.run(&["model", "capacity", "absent"])?, 1, &["absent is not served"])
 }

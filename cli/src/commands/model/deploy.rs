@@ -11,6 +11,7 @@ use helixflow_node::weights::HubName;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
 
+use super::cache_options::describe_proposals;
 use super::engine_options::EngineOptions;
 use super::scale::LimitArgs;
 use super::source::{FoundModel, find, find_local, has_reason, quantization_parser};
@@ -60,7 +61,7 @@ pub(crate) struct AddArgs {
     #[command(flatten)]
     limits: LimitArgs,
     /// Serve MODEL as a LoRA adapter on the replicas of this model
-    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "engine_args", "tune", "trust_remote_code", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank", "rollback_on_regression"])]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "engine_args", "tune", "host_tier", "trust_remote_code", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank", "rollback_on_regression"])]
     base: Option<String>,
     /// Let the replicas load LoRA adapters up to this rank; needs vLLM or SGLang as --engine
     #[arg(long, value_name = "RANK")]
@@ -224,6 +225,7 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     let kept = (local.is_none() && args.source.repeats(&deployment.model)).then(|| deployment.model.clone());
     let mut request = connection.wait(args.source.request(deployment, local))?;
     request.dry_run = args.dry_run;
+    request.propose_caches = true;
     request.update_revision = kept.is_none();
     if let Some((model, deployment)) = kept.zip(request.deployments.first_mut()) {
         deployment.model = model;
@@ -231,10 +233,17 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
 
     let answer = connection.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let applied = only(&answer)?;
+    let proposals = describe_proposals(applied);
+
     if let Some(plan) = &answer.plan {
         report::print_estimates(&applied.estimates)?;
+        proposals.map_or(Ok(()), terminal::line)?;
         report::print_engine(applied, "--tune takes them")?;
         return plan::print_dry_run(plan);
+    }
+
+    if let Some(proposals) = proposals {
+        terminal::message(proposals);
     }
 
     let AppliedDeployment { name, version_before: old, version_after: new, .. } = applied;

@@ -1,8 +1,9 @@
-//! The options of `model add` and `model rollout` for an attached engine: arguments, tuning, trust and the engine check.
+//! The options of `model add` and `model rollout` for an attached engine: arguments, tuning, the host tier, trust and the engine check.
 
 use helixflow_client::{Client, ClientError};
 use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, Deployment, Tuning};
 
+use super::cache_options::HostTier;
 use super::deploy::current;
 use crate::commands::deployment::report::tuning_lines;
 use crate::output::terminal;
@@ -12,6 +13,9 @@ pub(super) struct EngineOptions {
     /// Take the recommended engine arguments and the smaller variant that `model add --dry-run` names
     #[arg(long, conflicts_with = "quantize")]
     tune: bool,
+    /// Keep evicted conversations in host memory: auto, a size for each replica such as 400GB, or off, which also removes a disk tier
+    #[arg(long, value_name = "SIZE", conflicts_with = "quantize", value_parser = HostTier::parse)]
+    host_tier: Option<HostTier>,
     /// Let the engine run the code in the model's repository at this commit, on nodes with `allow_remote_code`
     #[arg(long, value_name = "COMMIT", conflicts_with = "quantize")]
     trust_remote_code: Option<String>,
@@ -37,10 +41,17 @@ impl EngineOptions {
             deployment.launch.get_or_insert_default().trust_remote_code.clone_from(commit);
         }
 
+        let needs_engine =
+            !self.engine_args.is_empty() || self.host_tier.is_some_and(|tier| tier != HostTier::Off);
+        if needs_engine && deployment.engine.is_empty() {
+            deployment.engine = dry_run(client, request, &deployment).await?.engine;
+        }
+
+        if let Some(tier) = self.host_tier {
+            tier.apply_to(&mut deployment);
+        }
+
         if !self.engine_args.is_empty() {
-            if deployment.engine.is_empty() {
-                deployment.engine = dry_run(client, request, &deployment).await?.engine;
-            }
             deployment.launch.get_or_insert_default().engine_args.clone_from(&self.engine_args);
         }
 
@@ -96,6 +107,7 @@ async fn dry_run(
         dry_run: true,
         skip_engine_check: true,
         update_recipe: true,
+        propose_caches: false,
         ..request.clone()
     };
     Ok(client.apply_deployments(request).await?.deployments.pop().unwrap_or_default())

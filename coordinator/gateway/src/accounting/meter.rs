@@ -84,6 +84,13 @@ impl Meter {
         }
     }
 
+    /// Returns the time to the first token, and the time since then.
+    pub(crate) fn times(&self) -> (Duration, Duration) {
+        let now = Instant::now();
+        let first = self.first.unwrap_or(now);
+        (first - self.began, now - first)
+    }
+
     /// Records tokens that were sent to the client.
     pub(crate) fn tokens(&mut self, count: usize, now: Instant) {
         if let Some(usage) = &mut self.usage {

@@ -32,8 +32,15 @@ pub struct RecentConversations {
 struct Kept {
     /// By the hash of the last prompt.
     by_prompt: BTreeMap<u64, Arc<Conversation>>,
-    bytes: BTreeMap<TenantId, usize>,
+    by_tenant: BTreeMap<TenantId, TenantShare>,
     turns: u64,
+}
+
+/// The part of the two bounds that one tenant takes.
+#[derive(Clone, Copy, Default)]
+struct TenantShare {
+    conversations: usize,
+    bytes: usize,
 }
 
 /// A conversation at its last turn.
@@ -56,29 +63,57 @@ pub(crate) struct Conversation {
 
 impl Kept {
     fn insert(&mut self, conversation: Conversation) {
-        *self.bytes.entry(conversation.request.context.tenant.clone()).or_default() += conversation.bytes;
+        let share = self.by_tenant.entry(conversation.request.context.tenant.clone()).or_default();
+        share.conversations += 1;
+        share.bytes += conversation.bytes;
+
         self.by_prompt.insert(conversation.hash, Arc::new(conversation));
     }
 
     fn remove(&mut self, hash: u64) -> Option<Arc<Conversation>> {
         let removed = self.by_prompt.remove(&hash)?;
         let tenant = &removed.request.context.tenant;
-        match self.bytes.get_mut(tenant) {
-            Some(bytes) if *bytes > removed.bytes => *bytes -= removed.bytes,
-            _ => drop(self.bytes.remove(tenant)),
+
+        match self.by_tenant.get_mut(tenant) {
+            Some(share) if share.conversations > 1 => {
+                share.conversations -= 1;
+                share.bytes -= removed.bytes;
+            }
+            _ => drop(self.by_tenant.remove(tenant)),
         }
 
         Some(removed)
     }
 
-    /// Removes the oldest conversation of the tenant that has the most, if there are too many.
+    /// Removes a conversation if a bound is exceeded. The tenant that takes the most of that bound loses it.
     fn evict(&mut self) -> Option<Arc<Conversation>> {
-        if self.by_prompt.len() <= MAX_CONVERSATIONS && self.bytes.values().sum::<usize>() <= MAX_BYTES {
-            return None;
-        }
-        let (tenant, _) = self.bytes.iter().max_by_key(|(_, bytes)| **bytes)?;
-        let own = self.by_prompt.values().filter(|kept| kept.request.context.tenant == *tenant);
-        self.remove(own.min_by_key(|kept| kept.turn)?.hash)
+        let bytes: usize = self.by_tenant.values().map(|share| share.bytes).sum();
+
+        let victim = if bytes > MAX_BYTES {
+            self.of_largest_tenant(|share| share.bytes)?.min_by_key(|conversation| conversation.turn)
+        } else if self.by_prompt.len() > MAX_CONVERSATIONS {
+            // Agents send small chats beside their long ones, and those cost the least to compute again.
+            let size_class = |conversation: &Conversation| conversation.bytes.ilog2();
+            self.of_largest_tenant(|share| share.conversations)?
+                .min_by_key(|conversation| (size_class(conversation), conversation.turn))
+        } else {
+            None
+        };
+
+        self.remove(victim?.hash)
+    }
+
+    /// Returns the conversations of the tenant with the largest share by some measure.
+    fn of_largest_tenant(
+        &self,
+        measure: fn(&TenantShare) -> usize,
+    ) -> Option<impl Iterator<Item = &Arc<Conversation>>> {
+        let (tenant, _) = self.by_tenant.iter().max_by_key(|(_, share)| measure(share))?;
+        Some(
+            self.by_prompt
+                .values()
+                .filter(move |conversation| conversation.request.context.tenant == *tenant),
+        )
     }
 
     /// Removes a conversation, unless it has had another turn.
@@ -138,6 +173,10 @@ impl RecentConversations {
         self.arrived.notify_one();
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.kept.lock().by_prompt.is_empty()
+    }
+
     pub(crate) fn all(&self) -> Vec<Arc<Conversation>> {
         self.kept.lock().by_prompt.values().cloned().collect()
     }
@@ -192,7 +231,7 @@ mod tests {
         assert_eq!(store.find_tenant(&"globex".parse().unwrap(), true), 0);
         assert!(!first.forgotten.is_cancelled());
         assert_eq!([true, false].map(|erases| store.find_tenant(&"acme".parse().unwrap(), erases)), [1, 0]);
-        assert!(first.forgotten.is_cancelled() && store.kept.lock().bytes.is_empty());
+        assert!(first.forgotten.is_cancelled() && store.kept.lock().by_tenant.is_empty());
     }
 
     #[test]
@@ -207,5 +246,24 @@ mod tests {
 
         (0..MAX_CONVERSATIONS).for_each(|number| keep(&store, "many", &[&format!("{number},")], 0));
         assert_eq!(store.all().len(), MAX_CONVERSATIONS);
+    }
+
+    /// Returns how many of a team's three long conversations outlast more small chats than a gateway keeps.
+    fn long_conversations_after_small_chats_of(tenant: &str) -> usize {
+        let store = RecentConversations::new(CoordinatorId(1), Duration::MAX);
+        (0..3).for_each(|number| keep(&store, "team", &[&format!("long {number}")], MAX_BYTES / 8));
+        (0..MAX_CONVERSATIONS).for_each(|number| keep(&store, tenant, &[&format!("{number},")], 0));
+
+        store.all().iter().filter(|conversation| conversation.bytes > MAX_BYTES / 8).count()
+    }
+
+    #[test]
+    fn small_chats_do_not_displace_the_conversations_of_another_tenant() {
+        assert_eq!(long_conversations_after_small_chats_of("bot"), 3);
+    }
+
+    #[test]
+    fn small_chats_do_not_displace_the_long_conversations_of_their_own_tenant() {
+        assert_eq!(long_conversations_after_small_chats_of("team"), 3);
     }
 }

@@ -52,6 +52,7 @@ use self::semantic_cache::GatewayCache;
 use crate::accounting::cost::RequestCost;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::RequestLog;
+use crate::accounting::traffic_log::TrafficLog;
 use crate::accounting::usage::{RequestUsage, usage_id};
 use crate::admission::active::ActiveRequests;
 use crate::admission::decompression::Decompressor;
@@ -87,6 +88,7 @@ pub(crate) struct Dispatch {
     /// Which replicas probably have the beginning of a prompt in their caches.
     pub(crate) prefixes: Arc<Prefixes>,
     pub(crate) conversations: Arc<RecentConversations>,
+    pub(crate) traffic: Option<Arc<TrafficLog>>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) crashes: Arc<CrashMemory>,
     pub(crate) recorder: Recorder,
@@ -128,6 +130,7 @@ impl Dispatch {
             log: Arc::default(),
             prefixes: Arc::default(),
             conversations: RecentConversations::new(CoordinatorId(0), Duration::ZERO),
+            traffic: None,
             quotas,
             crashes: Arc::new(crashes),
             recorder,

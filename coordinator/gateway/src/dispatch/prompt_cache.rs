@@ -1,6 +1,10 @@
 //! A request's identity in the prefix caches: its tenant's salt, and the hashes of its prompt.
 
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+
 use helixflow_model::TenantId;
+use helixflow_policy::capacity::PromptReuse;
 use helixflow_policy::routing::{MessageHashes, PrefixHashes, SentPrompt};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
@@ -42,6 +46,10 @@ pub(crate) struct PromptCache {
     pub(crate) messages: MessageHashes,
     /// Set when a replica is called.
     pub(crate) sent: Mutex<Option<SentPrompt>>,
+    /// Set when the first replica is called, before the gateway remembers the prompt itself.
+    pub(crate) reuse: OnceLock<PromptReuse>,
+    /// Set when the answer has ended without a tool call, after which the next turn takes longer to come.
+    pub(crate) awaits_person: AtomicBool,
 }
 
 impl PromptCache {
@@ -51,7 +59,14 @@ impl PromptCache {
         let mut prefix = PrefixHashes::new(&target.model, &scope, context.affinity_key.as_deref());
         let mut messages = MessageHashes::new(&prefix);
         hash_prompt(prompt, &mut prefix, &mut messages);
-        Self { salt, prefix, messages, sent: Mutex::default() }
+        Self {
+            salt,
+            prefix,
+            messages,
+            sent: Mutex::default(),
+            reuse: OnceLock::new(),
+            awaits_person: AtomicBool::new(false),
+        }
     }
 }
 

@@ -23,15 +23,16 @@ mod state;
 mod warm_up;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use helixflow_model::{DataRank, Fence, HandoverProgress, ReplicaId, RequestId};
+use helixflow_model::{DataRank, Epoch, Fence, HandoverProgress, ReplicaId, RequestId};
 use helixflow_policy::routing::{
     Candidate, GatewayPosition, HandoverNeed, InFlight, Pick, PickContext, WantedAdapter, admit,
-    handover_need, pick_successor,
+    handover_need, pick_successor, sort_for_warm_ups,
 };
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::UpdateHandoverRequest;
@@ -50,8 +51,8 @@ use crate::nodes::snapshot::Snapshot;
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a report to a node may take.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a conversation may be idle before it is forgotten. Hosted services drop their prompt caches after five minutes too.
-const MAX_IDLE: Duration = Duration::from_secs(300);
+/// How often the gateway looks for conversations to forget while none has to move.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Most warm-ups that one gateway runs at a time.
 const MAX_WARM_UPS: usize = 16;
 
@@ -64,6 +65,8 @@ pub(crate) struct Handovers {
     stopping: BTreeMap<Fence, ReplicaProgress>,
     running_warm_ups: FuturesUnordered<BoxFuture<'static, WarmUpResult>>,
     running_reports: FuturesUnordered<BoxFuture<'static, ()>>,
+    /// The time of the last look at all conversations, and the epoch of the cluster's state then.
+    last_sweep: Option<(Instant, Epoch)>,
 }
 
 impl Handovers {
@@ -74,22 +77,42 @@ impl Handovers {
             stopping: BTreeMap::new(),
             running_warm_ups: FuturesUnordered::new(),
             running_reports: FuturesUnordered::new(),
+            last_sweep: None,
         }
     }
 
     /// Runs for as long as it is polled.
     pub(crate) async fn run(mut self) {
         loop {
-            let has_conversations = self.start_due_warm_ups();
-            self.report_to_stopping_replicas();
+            if self.is_sweep_due() {
+                self.start_due_warm_ups();
+                self.report_to_stopping_replicas();
+            }
 
             // An idle gateway must use no CPU, so it sleeps until it has a conversation again.
-            if !has_conversations && self.stopping.is_empty() && self.running_warm_ups.is_empty() {
+            if self.dispatch.conversations.is_empty()
+                && self.stopping.is_empty()
+                && self.running_warm_ups.is_empty()
+            {
                 self.dispatch.conversations.arrived.notified().await;
             }
 
             self.drive_calls_until(Instant::now() + ROUND_INTERVAL).await;
         }
+    }
+
+    /// Whether this round has to look at the conversations. They are kept for hours, and nearly always nothing concerns them.
+    fn is_sweep_due(&self) -> bool {
+        let snapshot = self.dispatch.current.load();
+        let is_moving =
+            snapshot.table.may_need_handovers() || !self.handovers.is_empty() || !self.stopping.is_empty();
+
+        // A change of the state may have removed a model or a tenant, whose conversations must be forgotten at once.
+        let is_outdated = |(time, epoch): (Instant, Epoch)| {
+            time.elapsed() >= SWEEP_INTERVAL || epoch != snapshot.state.epoch()
+        };
+
+        is_moving || self.last_sweep.is_none_or(is_outdated)
     }
 
     /// Polls the running warm-ups and reports until the next round is due.
@@ -104,10 +127,11 @@ impl Handovers {
         }
     }
 
-    /// Starts the warm-ups that are due. Returns `false` if there is no conversation to watch.
-    fn start_due_warm_ups(&mut self) -> bool {
+    /// Starts the warm-ups that are due.
+    fn start_due_warm_ups(&mut self) {
         let snapshot = self.dispatch.current.load_full();
         let conversations = self.live_conversations(&snapshot);
+        self.last_sweep = Some((Instant::now(), snapshot.state.epoch()));
 
         // A rank gets one warm-up at a time, so that its live requests keep most of each step.
         let mut busy_ranks: BTreeSet<DataRank> =
@@ -135,35 +159,35 @@ impl Handovers {
         for progress in self.stopping.values_mut() {
             progress.settle(&unfinished, &live);
         }
-
-        !conversations.is_empty()
     }
 
-    /// Returns the conversations that may get another turn, and forgets all others.
+    /// Returns the conversations that a handover could still help, in the order of their warm-ups, and forgets all others.
     fn live_conversations(&self, snapshot: &Snapshot) -> Vec<IdleConversation> {
         let mut live = Vec::new();
 
         for conversation in self.dispatch.conversations.all() {
-            match self.idle_time(&conversation) {
-                Some(idle_time) if idle_time < MAX_IDLE && self.may_continue(snapshot, &conversation) => {
-                    live.push(IdleConversation { conversation, idle_time });
-                }
-                _ => self.dispatch.conversations.forget(&conversation),
+            let idle = self.with_idle_time(&conversation).filter(|idle| {
+                idle.describe().is_worth_keeping(&snapshot.state, &snapshot.table)
+                    && self.may_continue(snapshot, &conversation)
+            });
+
+            match idle {
+                Some(idle) => live.push(idle),
+                None => self.dispatch.conversations.forget(&conversation),
             }
         }
 
-        // The most recent conversations are the most likely to go on, so they get the first warm-ups.
-        live.sort_by_key(|idle| (idle.idle_time, idle.conversation.id));
-        live
+        sort_for_warm_ups(live, IdleConversation::describe)
     }
 
-    /// Returns the time since the conversation's last turn, or `None` if its replica is no longer known to have it.
-    fn idle_time(&self, conversation: &Conversation) -> Option<Duration> {
+    /// Adds the time since the conversation's last turn. Returns `None` if its replica is no longer known to have had that turn.
+    fn with_idle_time(&self, conversation: &Arc<Conversation>) -> Option<IdleConversation> {
         let prefix = self.dispatch.prefixes.find(&conversation.request.cache.prefix);
         let idle_at_home = prefix.idle_at(conversation.home)?;
 
         // A warm-up counts as a use of the cache, but it is no turn. So the idle time from before it is added.
-        Some(idle_at_home + conversation.earlier_idle)
+        let idle_time = idle_at_home + conversation.earlier_idle;
+        Some(IdleConversation { conversation: Arc::clone(conversation), idle_time })
     }
 
     /// Whether the tenant could send the conversation's next turn to this gateway, and would find the same cache.

@@ -1,12 +1,13 @@
 //! The call that caches one conversation on its successor. It sends the messages, so each version renders and tokenizes them itself.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use helixflow_model::{DataRank, RequestId};
-use helixflow_policy::routing::Pick;
+use helixflow_policy::routing::{PausedConversation, Pick};
 use helixflow_proto::context::{CallContext, Priority};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{ShardGenerateRequest, Usage, WarmUp};
@@ -26,6 +27,22 @@ pub(super) struct IdleConversation {
     pub(super) conversation: Arc<Conversation>,
     /// The time since its last turn.
     pub(super) idle_time: Duration,
+}
+
+impl IdleConversation {
+    pub(super) fn describe(&self) -> PausedConversation<'_> {
+        let request = &self.conversation.request;
+
+        PausedConversation {
+            tenant: &request.context.tenant,
+            model: &request.target.model,
+            home: self.conversation.home,
+            tokens: request.cache.prefix.tokens(),
+            idle: self.idle_time,
+            idle_at_home: self.idle_time.saturating_sub(self.conversation.earlier_idle),
+            awaits_person: request.cache.awaits_person.load(Relaxed),
+        }
+    }
 }
 
 pub(super) struct WarmUpResult {

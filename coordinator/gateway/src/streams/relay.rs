@@ -5,6 +5,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -135,6 +136,8 @@ pub(crate) struct Relay {
     successor: Option<Successor>,
     /// Whether no other replica can continue the stream, so that it stays on its draining one.
     stays: bool,
+    /// Whether the answer so far calls a tool.
+    has_tool_call: bool,
     /// The nodes that the stream has left.
     left: Vec<NodeId>,
     restart: Restart,
@@ -181,6 +184,7 @@ impl Relay {
             next: None,
             successor: None,
             stays: false,
+            has_tool_call: false,
             left: Vec::new(),
             restart: Restart::Never,
             expired: WhenWoken::new(deadline.expired().boxed()),
@@ -461,7 +465,7 @@ impl Relay {
             forbidden_calls.rewrite(message);
         }
         if self.request.chat().is_some() {
-            add_call_ids(message, &self.transcript.start().stream_id);
+            self.has_tool_call |= add_call_ids(message, &self.transcript.start().stream_id);
         }
 
         self.pending.iter_mut().for_each(|pending| pending.add(message));
@@ -482,6 +486,7 @@ impl Relay {
             }
             Some(Event::End(end)) => {
                 end.usage.iter().for_each(|usage| self.record_usage(usage));
+                self.request.cache.awaits_person.store(!self.has_tool_call, Ordering::Relaxed);
                 self.tell(format!("the answer is complete after {} tokens", self.transcript.sent_tokens()));
             }
             Some(Event::Start(_)) if self.has_tags => self.begin_tags(),
@@ -503,6 +508,7 @@ impl Relay {
             });
         }
 
+        self.dispatch.count_prompt(&self.request, usage, &self.meter);
         if let Some(miss) =
             self.dispatch.explain_miss(&self.request, usage, fence.replica, self.transcript.is_attached())
         {

@@ -181,6 +181,7 @@ impl TestGateway {
             batches: Arc::clone(&batches),
             propose: propose(&sender),
             responses: crate::ResponseStore::new(&Default::default(), id),
+            traffic: crate::TrafficLog::new(id, Env::real().wall_clock),
             conversations: crate::RecentConversations::new(id, Duration::ZERO),
             images: Default::default(),
             openai_error_codes: false,

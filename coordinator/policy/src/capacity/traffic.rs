@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 /// The number of classes of pauses: four for each doubling, from a second to four and a half hours.
-pub const PAUSE_CLASSES: usize = 57;
+pub(super) const PAUSE_CLASSES: usize = 57;
 /// After a longer pause, a person no longer counts as being at work on the conversation.
 const LONGEST_WORKING_PAUSE: Duration = Duration::from_secs(600);
 
@@ -114,11 +114,6 @@ impl PromptTraffic {
         for (class, tokens) in other.reused_tokens.iter().enumerate().take(PAUSE_CLASSES) {
             self.add_reused(class, *tokens);
         }
-    }
-
-    /// Returns the tokens of all prompts.
-    pub fn prompt_tokens(&self) -> u64 {
-        self.reused_tokens.iter().copied().fold(self.new_tokens, u64::saturating_add)
     }
 
     fn add_reused(&mut self, class: usize, tokens: u64) {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helixflow_model::{CertificateValidity, CoordinatorId, NodeId, NodeReport, UnixMillis};
+use helixflow_model::{CertificateValidity, CoordinatorId, ModelId, NodeId, NodeReport, UnixMillis};
 
 use super::ProblemKind;
+use crate::capacity::TrafficQuarter;
 use crate::failover::Advice;
 use crate::power::PowerUsage;
 use crate::routing::TimedReport;
@@ -37,6 +38,8 @@ pub struct ProblemInputs<'a> {
     pub duplicates: Vec<DuplicateClaim>,
     /// The use of each power budget.
     pub power: Vec<PowerUsage>,
+    /// The prompts of the last quarter of an hour, by pool.
+    pub traffic: BTreeMap<ModelId, TrafficQuarter>,
     /// The replicas that the leader's last plan could not place, one sentence each, or why they are unknown.
     pub shortfalls: Result<Vec<String>, String>,
 }

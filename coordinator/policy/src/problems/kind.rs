@@ -52,6 +52,10 @@ pub enum ProblemKind {
     InvalidDeployment,
     /// Replicas cannot load a LoRA adapter, so its requests fail. Next step: correct the adapter's files and add it again, or remove it.
     AdapterFailed,
+    /// In the last quarter of an hour, a model had four fifths or more of the people that its replicas carry. With more people, their
+    /// conversations evict each other, and the waits grow steeply. This is notified after 5 minutes. Next step:
+    /// `helixflow model capacity MODEL` shows what a host tier, an FP8 cache or another replica would change.
+    ModelNearCapacity,
     /// Advice. A fifth or more of the tokens that a replica computes had been in its KV cache before. Next step: add or enlarge a tier
     /// with `kv_cache` in the deployment.
     CacheTooSmall,
@@ -199,8 +203,8 @@ impl ProblemKind {
     pub(super) const fn delays(self) -> u32 {
         match self {
             Self::EngineCrashed | Self::GpuFailed => 0,
-            // Heat and busy disks often pass by themselves.
-            Self::ReplicaNotRouted | Self::GpuOverheated | Self::DiskSlow => 5,
+            // Heat, busy disks and a rush often pass by themselves.
+            Self::ReplicaNotRouted | Self::GpuOverheated | Self::DiskSlow | Self::ModelNearCapacity => 5,
             // These are also a part of routine work, such as rebooting the machines in turn.
             Self::CoordinatorDown
             | Self::PowerBudgetNotMet

@@ -18,11 +18,13 @@
 //! deployments    rules for recorded failures
 //! verdicts       rules for wrong or slow replicas
 //! caches         rules for KV caches
+//! capacity       the rule for crowded models
 //! settings       advice on changed settings
 //! ```
 
 mod availability;
 mod caches;
+mod capacity;
 mod certificates;
 mod clocks;
 mod coordinators;
@@ -66,6 +68,7 @@ pub fn find_problems(inputs: &ProblemInputs<'_>, history: &FleetHistory) -> Vec<
         deployments::problems(inputs),
         verdicts::problems(inputs),
         caches::problems(inputs),
+        capacity::problems(inputs),
         settings::problems(inputs),
     ]
     .concat();

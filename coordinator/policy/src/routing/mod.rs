@@ -15,6 +15,7 @@
 //! affinity      the cost of a prompt at each replica
 //! holders       the replicas with a prompt in all versions, and the source of a pull
 //! handover      keeps a conversation on a stopping replica until it is warm on its successor
+//! idle_conversations  which conversations are kept for a handover, and in which order they move
 //! conversation  finds the previous turn of a prompt, and the first changed message
 //! cache_miss    the reason for a prompt's computed tokens
 //! reuse         the parts of a prompt that earlier requests have had, and their pauses
@@ -63,6 +64,7 @@ mod gaps;
 mod handover;
 mod heat;
 mod holders;
+mod idle_conversations;
 mod no_replica;
 mod pick;
 mod pool;
@@ -90,6 +92,7 @@ pub use fallback::{FallbackCause, FallbackRequest, fallback};
 pub use gaps::{GAP_WAIT, GapMemory, Outlook, restart_wait};
 pub use handover::{HandoverDeadlines, HandoverNeed, handover_need, pick_successor};
 pub use holders::{KvSource, pick_source};
+pub use idle_conversations::{PausedConversation, sort_for_warm_ups};
 pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefill::{LocalPrefill, PrefillQuery, pick_prefill};

@@ -195,6 +195,13 @@ impl RoutingTable {
         self.draining.contains(&fence)
     }
 
+    /// Whether any conversation may have to move, because a replica is about to stop or a model has several versions.
+    pub fn may_need_handovers(&self) -> bool {
+        self.models
+            .values()
+            .any(|versions| versions.len() > 1 || versions.iter().any(|version| !version.leaving.is_empty()))
+    }
+
     /// Whether a replica awaits the handover of its conversations.
     pub fn is_leaving(&self, fence: Fence) -> bool {
         self.models

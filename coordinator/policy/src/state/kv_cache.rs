@@ -42,17 +42,28 @@ pub(crate) fn reserved_host_memory(
     inventory: &NodeInventory,
     claim: GpuClaim,
 ) -> Option<Bytes> {
-    let auto = || {
-        let percent = if spec.launch.sleep { AUTO_PERCENT_WITH_SLEEP } else { AUTO_PERCENT };
-        let (own, all) = match u64::from(claim.set.count()) * u64::from(claim.share.0) {
-            0 => (1, UNASSIGNED_REPLICAS),
-            own => (own, own.max(inventory.gpus.len() as u64 * u64::from(Permille::WHOLE.0))),
-        };
+    let automatic = || automatic_host_tier(spec, inventory, gpu_thousandths(claim));
+    Some(spec.launch.kv_cache?.host.unwrap_or_else(automatic))
+}
 
-        // The size is never 0, so that a node without host memory takes no such replica.
-        Bytes((inventory.host_memory.unwrap_or_default().0 / 100 * percent / all * own).max(1))
+/// Returns the size that `auto` stands for, for a shard with so many thousandths of GPUs on a node.
+pub(crate) fn automatic_host_tier(
+    spec: &ModelSpec,
+    inventory: &NodeInventory,
+    gpu_thousandths: u64,
+) -> Bytes {
+    let percent = if spec.launch.sleep { AUTO_PERCENT_WITH_SLEEP } else { AUTO_PERCENT };
+    let (own, all) = match gpu_thousandths {
+        0 => (1, UNASSIGNED_REPLICAS),
+        own => (own, own.max(inventory.gpus.len() as u64 * u64::from(Permille::WHOLE.0))),
     };
-    Some(spec.launch.kv_cache?.host.unwrap_or_else(auto))
+
+    // The size is never 0, so that a node without host memory takes no such replica.
+    Bytes((inventory.host_memory.unwrap_or_default().0 / 100 * percent / all * own).max(1))
+}
+
+fn gpu_thousandths(claim: GpuClaim) -> u64 {
+    u64::from(claim.set.count()) * u64::from(claim.share.0)
 }
 
 impl ClusterState {
@@ -85,6 +96,18 @@ impl ClusterState {
                 reserved_host_memory(spec, &self.nodes.get(&shard.node)?.inventory, shard.gpus)
             })
             .min()
+    }
+
+    /// Returns the size of the host tier that a replica would get with `auto`.
+    pub(crate) fn automatic_host_tier(&self, id: ReplicaId) -> Option<Bytes> {
+        let replica = self.replicas.get(&id)?;
+        let spec = self.pool(&replica.model)?.spec;
+
+        let sizes = replica.shards.iter().filter_map(|shard| {
+            let inventory = &self.nodes.get(&shard.node)?.inventory;
+            Some(automatic_host_tier(spec, inventory, gpu_thousandths(shard.gpus)))
+        });
+        sizes.min()
     }
 
     /// Returns the nodes that may have files of a disk tier.

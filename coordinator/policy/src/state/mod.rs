@@ -77,7 +77,7 @@ pub use findings::{CHECK_ATTEMPTS, DueCheck, Finding, QuickCheck, RolloutFinding
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 use kv_cache::KvCacheRecords;
-pub(crate) use kv_cache::reserved_host_memory;
+pub(crate) use kv_cache::{automatic_host_tier, reserved_host_memory};
 pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
 pub use level::{FEATURE_LEVEL, NAMED_FIELDS, PREVIOUS_LEVEL};
 use limits::MAX_HOLDERS;

@@ -8,7 +8,7 @@ use helixflow_model::{
 use helixflow_policy::{
     check::check,
     placement::{FailureLog, LossLog, PlacementInputs, PlacementPlan, ShardFailure, ShortfallReason, plan},
-    state::{ClusterState, Command, CommandOutcome, Heat, ModelKey, NodeHealth, Replica},
+    state::{ClusterState, Command, CommandOutcome, Heat, ModelKey, MoveReason, NodeHealth, Replica},
 };
 use proptest::prelude::*;
 
@@ -426,6 +426,19 @@ fn is_silent(state: &ClusterState, replica: &Replica) -> bool {
     })
 }
 
+/// Whether a replica has started again in its place, because an admin or its failed checks have asked for that.
+fn has_restarted_on_order(before: &ClusterState, id: ReplicaId, after: &Replica) -> bool {
+    let Some(replica) = before.replicas().get(&id) else { return false };
+    let fence = Fence { replica: id, generation: replica.generation };
+
+    let was_asked = match after.reason {
+        MoveReason::Restarted { .. } => before.pending_restart(id).is_some(),
+        MoveReason::FailedChecks => before.current_conviction(fence).is_some(),
+        _ => false,
+    };
+    was_asked && after.shards == replica.shards
+}
+
 /// The heat that placement uses for a node.
 fn heat(state: &ClusterState, node: NodeId) -> Heat {
     state.effective_heat(node, &state.nodes()[&node])
@@ -487,7 +500,10 @@ proptest! {
         for (id, replica) in before.replicas() {
             let is_healthy = !is_unhealthy(&before, &observed, *id);
             match state.replicas().get(id) {
-                Some(after) => prop_assert!(!is_healthy || after == replica, "{} was moved although it was healthy", id),
+                Some(after) => {
+                    let has_stayed = after == replica || has_restarted_on_order(&before, *id, after);
+                    prop_assert!(!is_healthy || has_stayed, "{} was moved although it was healthy", id);
+                }
                 None => {
                     let held = before.replicas().values().filter(|other| other.model == replica.model).count();
                     let is_forced = replica.shards.iter().any(|shard| before.is_drain_forced(shard.node));
@@ -546,7 +562,7 @@ proptest! {
             if before.replicas().get(id) != Some(replica) {
                 prop_assert!(replica.shards.iter().all(|shard| observed.live.contains(&shard.node)));
                 let cool = |node: &NodeId| heat(&state, *node).takes_shards();
-                prop_assert!(replica.shards.iter().all(|shard| cool(&shard.node)));
+                prop_assert!(has_restarted_on_order(&before, *id, replica) || replica.shards.iter().all(|shard| cool(&shard.node)));
             }
         }
     }

@@ -8,6 +8,7 @@ use helixflow_model::{
     Band, CertificateValidity, CoordinatorId, DeploymentSpec, EngineCrashes, GpuCause, GpuCauseKind,
     GpuFinding, NodeId, NodeReport, RolloutStrategy, SchedulingState, ShardPhase, UnixMillis,
 };
+use helixflow_policy::capacity::TrafficQuarter;
 use helixflow_policy::problems::{
     CoordinatorHealth, GroupContact, LogScope, LogUpdate, ProblemInputs, ProblemKind, ProblemMonitor,
     certificate_problem,
@@ -17,6 +18,7 @@ use helixflow_policy::state::{Command, Heat, NodeHealth, ProblemLog};
 use proptest::prelude::*;
 use strum::VariantArray;
 
+use crate::capacity::{GPU_TOKENS, PREFILL_RATE, quarter_of};
 use crate::deploy::{autoscaled, settings};
 use crate::serving_fleet::Fleet;
 use crate::support::{apply, model, set_health};
@@ -37,6 +39,7 @@ struct Watched {
     log: ProblemLog,
     health: CoordinatorHealth,
     change_report: ReportChange,
+    traffic: Option<TrafficQuarter>,
     told: Vec<String>,
 }
 
@@ -53,6 +56,7 @@ impl Watched {
             log: ProblemLog::default(),
             health: CoordinatorHealth::default(),
             change_report: Box::new(|_| {}),
+            traffic: None,
             told: Vec::new(),
         };
 
@@ -87,6 +91,7 @@ impl Watched {
             unreachable: BTreeSet::new(),
             duplicates: Vec::new(),
             power: Vec::new(),
+            traffic: self.traffic.iter().map(|quarter| (model("m"), quarter.clone())).collect(),
             shortfalls: Ok(self.fleet.shortfalls.clone()),
         }
     }
@@ -159,6 +164,40 @@ impl Watched {
 fn with_downtime(version: &str, replicas: u32) -> DeploymentSpec {
     let rollout = RolloutStrategy { max_unavailable: Some(1), ..Default::default() };
     DeploymentSpec { rollout, ..settings(version, replicas, 1) }
+}
+
+/// Returns three replicas that carry about 50 people.
+fn serving_agents() -> Watched {
+    let mut watched = Watched::serving(3, settings("1", 3, 1));
+    watched.change_report = Box::new(|report| {
+        for shard in &mut report.replicas {
+            shard.cache.gpu_tokens = GPU_TOKENS;
+            shard.cache.prefill_rate = PREFILL_RATE;
+        }
+    });
+    watched
+}
+
+#[test]
+fn a_growing_team_is_warned_before_the_cliff() {
+    let mut watched = serving_agents();
+
+    watched.traffic = Some(quarter_of(30));
+    assert_eq!(watched.run(10 * 60), NOTHING);
+
+    watched.traffic = Some(quarter_of(70));
+    assert_eq!(watched.run(10 * 60), ["ModelNearCapacity began"], "{:?}", watched.listed());
+
+    watched.traffic = Some(quarter_of(30));
+    assert_eq!(watched.run(10 * 60), ["ModelNearCapacity ended"]);
+}
+
+#[test]
+fn the_first_minutes_of_traffic_give_no_warning_of_the_cliff() {
+    let mut watched = serving_agents();
+    watched.traffic = Some(TrafficQuarter { length: Duration::from_mins(3), ..quarter_of(70) });
+
+    assert_eq!(watched.run(10 * 60), NOTHING);
 }
 
 #[test]

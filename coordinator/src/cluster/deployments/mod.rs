@@ -1,5 +1,6 @@
 //! `DeploymentService`: turns the deployments of a request into one command, and reports their rollouts.
 
+mod cache_proposals;
 mod resolve;
 mod setup;
 mod status;
@@ -53,6 +54,7 @@ impl DeploymentService for Deployments {
             update_revision: request.update_revision,
             update_recipe: request.update_recipe,
             skips_engine_check: request.skip_engine_check,
+            proposes_caches: request.propose_caches,
         };
 
         let (command, deployments) = resolver.resolve(&state, request).await?;

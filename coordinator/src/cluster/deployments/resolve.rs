@@ -51,6 +51,7 @@ pub(super) struct Resolver<'a> {
     pub(super) context: &'a CallContext,
     pub(super) update_revision: bool,
     pub(super) update_recipe: bool,
+    pub(super) proposes_caches: bool,
     pub(super) skips_engine_check: bool,
 }
 
@@ -85,10 +86,11 @@ impl Resolver<'_> {
         let inspections: Vec<_> = wanted.iter().map(|entry| self.alternatives(state, entry)).collect();
         let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
         for (entry, models) in wanted.into_iter().zip(inspected) {
-            let (version, Findings { notes, engine, tuning, command }) = match &entry.spec.base {
-                Some(_) => adapter_version(state, &entry.name, models)?,
-                None => self.version(&draft, &entry, models).await?,
-            };
+            let (version, Findings { notes, engine, tuning, command, cache_proposals }) =
+                match &entry.spec.base {
+                    Some(_) => adapter_version(state, &entry.name, models)?,
+                    None => self.version(&draft, &entry, models).await?,
+                };
             let name = entry.name.clone();
             let change = change_to(state, &entry.name, entry.spec, version);
             let after = Some(deployment_to_wire(&name, change.spec.clone()));
@@ -102,6 +104,7 @@ impl Resolver<'_> {
                 engine,
                 tuning,
                 command,
+                cache_proposals,
                 ..before(state, &name)
             });
 
@@ -185,8 +188,14 @@ impl Resolver<'_> {
 
         let mut first_refusal = None;
         for model in models {
-            match self.set_up(state, name, deployment, model).await {
-                Ok((spec, findings)) => return Ok((described(&spec), findings)),
+            match self.set_up(state, name, deployment, model.clone()).await {
+                Ok((spec, mut findings)) => {
+                    if self.proposes_caches {
+                        findings.cache_proposals =
+                            Box::pin(self.propose_caches(state, deployment, &model, &spec, &findings)).await;
+                    }
+                    return Ok((described(&spec), findings));
+                }
                 Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
             }
         }

@@ -10,6 +10,7 @@ use helixflow_policy::model_setup::{
 };
 use helixflow_policy::placement::memory_estimates;
 use helixflow_policy::state::ClusterState;
+use helixflow_proto::v1::CacheProposal;
 use tonic::Status;
 
 use super::resolve::{Resolver, in_model, invalid};
@@ -22,6 +23,7 @@ pub(super) struct Findings {
     pub(super) engine: String,
     pub(super) tuning: Option<Tuning>,
     pub(super) command: Vec<String>,
+    pub(super) cache_proposals: Vec<CacheProposal>,
 }
 
 impl Resolver<'_> {
@@ -79,7 +81,16 @@ impl Resolver<'_> {
         let offers = weigh(&offers, self.skips_engine_check, &mut notes).map_err(refuse)?;
         let first = offers.iter().find(|offer| offer.refusal.is_none());
         let command = first.map(|offer| offer.advice.command.clone()).unwrap_or_default();
-        Ok((spec, Findings { notes, engine, tuning: Some(common_tuning(&offers)), command }))
+        Ok((
+            spec,
+            Findings {
+                notes,
+                engine,
+                tuning: Some(common_tuning(&offers)),
+                command,
+                cache_proposals: Vec::new(),
+            },
+        ))
     }
 
     async fn offers(

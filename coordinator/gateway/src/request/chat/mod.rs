@@ -162,18 +162,23 @@ pub(crate) fn allow_only(input: &mut ChatInput, names: Vec<String>) -> Result<()
 }
 
 /// Gives the calls that begin in a message their ids, which are the same on every replica and coordinator.
-pub(crate) fn add_call_ids(message: &mut GenerateResponse, stream_id: &str) {
+/// Returns whether the message begins a call.
+pub(crate) fn add_call_ids(message: &mut GenerateResponse, stream_id: &str) -> bool {
     let (choice, deltas) = match &mut message.event {
         Some(Event::Chunk(chunk)) => (chunk.choice, &mut chunk.deltas),
         Some(Event::ChoiceEnd(end)) => (end.choice, &mut end.deltas),
-        _ => return,
+        _ => return false,
     };
 
+    let mut has_call = false;
     for delta in deltas {
         if let Some(Kind::Call(call)) = &mut delta.kind {
             call.id = results::short_id(&format!("{stream_id}/{choice}/{}", call.index));
+            has_call = true;
         }
     }
+
+    has_call
 }
 
 #[cfg(test)]
