@@ -18,7 +18,7 @@ pub(super) struct User<'a> {
     crowd: AgentCrowd,
     /// The id of the present conversation, which also selects it.
     session: u64,
-    /// Its remaining prompts, each after its pause.
+    /// The remaining prompts of that conversation, each after its pause.
     remaining: VecDeque<(Duration, Prompt)>,
     /// The time of the next prompt; `None` while a request is open.
     due: Option<Duration>,

@@ -1,9 +1,9 @@
 //! Forecasts how many people with coding agents a model carries, from the traffic that gateways have seen.
 //!
 //! For example, 64 people use four replicas. The gateways count for each prompt how many of its tokens are new, and after which pause the
-//! others came again. Those counts say that the caches keep a conversation for about three minutes, and that recomputing the longer pauses takes
-//! a fifth of the engines' time. With 90 people it would be two minutes and three fifths of the time, where the waits begin to grow steeply.
-//! So about 90 people fit, and the same counts give that number for a cache of any other size.
+//! others came again. Those counts say which pauses the caches outlast, and that computing the prompts after the longer ones takes a quarter
+//! of the engines' time. With 90 people it would take three fifths, where the waits begin to grow steeply. So about 90 people fit, and the
+//! same counts give that number for a cache of any other size.
 //!
 //! ```text
 //! traffic    the counts of prompts: their new tokens, and the pauses after which the others came again
