@@ -24,7 +24,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb artifacts build build-selected cache-dependencies check test test-rust test-deployment test-tools verify fmt lint lint-python docs site audit prune clean
+.PHONY: help help-all up install release dist deb artifacts build build-selected cache-dependencies check test test-rust test-deployment test-tools verify fmt lint lint-python lint-javascript docs site audit prune clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -116,13 +116,19 @@ fmt: $(DEPLOYMENT)/installed ## Format every source file
 	cargo fmt --all
 	$(DEPLOYMENT)/bin/ruff format $(PYTHON_SOURCES)
 
-lint: lint-python ## Run clippy with warnings denied, and check the style and the types of Python
+lint: lint-python lint-javascript ## Run clippy with warnings denied, and check the style and the types of Python and JavaScript
 	cargo clippy --workspace --all-targets --locked -- --deny warnings
 
 lint-python: $(DEPLOYMENT)/installed
 	$(DEPLOYMENT)/bin/ruff check $(PYTHON_SOURCES)
 	$(DEPLOYMENT)/bin/ruff format --check $(PYTHON_SOURCES)
 	$(DEPLOYMENT)/bin/mypy
+
+lint-javascript: $(JS_LINTERS)/installed
+	cp tests/scripts/lint_packages/eslint.config.mjs $(JS_LINTERS)
+	$(JS_LINTERS)/node_modules/.bin/eslint --config $(JS_LINTERS)/eslint.config.mjs --max-warnings 0 coordinator/src/console tests
+	$(JS_LINTERS)/node_modules/.bin/tsc --project coordinator/src/console/jsconfig.json
+	$(JS_LINTERS)/node_modules/.bin/tsc --project coordinator/src/console/jsconfig.json --strict --checkJs false
 
 # With the examples, dependencies have the same features as for `lint`, and are not checked again.
 docs: ## Build the documentation of the crates with warnings denied

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt, Shared};
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
 use helixflow_model::{
-    AdapterLoad, CacheReport, DataRankReport, DecodeSample, GpuId, LoadReport, ModelId, NodeId,
-    NumericsClass, ReplicaRole, StandbyReport, StopEvidence, WeightsId,
+    AdapterLoad, CacheReport, DataRankReport, DecodeSample, GpuId, LoadReport, NodeId, NumericsClass,
+    ReplicaRole, StandbyReport, StopEvidence, WeightsId,
 };
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::{AdapterTrial, StageAdapterRequest};
@@ -60,8 +60,8 @@ pub trait ShardHost: Send + Sync + 'static {
         None
     }
 
-    /// Returns the ready engines that have ended while the node was away, each with its model.
-    fn missed_stops(&self) -> Vec<(ModelId, EngineStop)> {
+    /// Returns the ready engines that have ended while the node was away, each with its shard.
+    fn missed_stops(&self) -> Vec<(DesiredShard, EngineStop)> {
         Vec::new()
     }
 }
@@ -130,6 +130,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns whether the shard's engine runs without the disk tier of its deployment.
     fn lacks_disk_tier(&self) -> bool {
         false
+    }
+
+    /// Returns the version that the shard's attached engine reports.
+    fn engine_version(&self) -> Option<String> {
+        None
     }
 
     /// Returns the latest speed of the shard's engine.

@@ -265,8 +265,9 @@ impl<H: ShardHost> NodeActors<H> {
 
 /// Prepares the host and the reports for the engines of the node's previous process.
 fn take_over_engines(host: &impl ShardHost, record: &Record, process: &mut NodeProcess) {
-    for (model, stop) in host.missed_stops() {
-        process.crashes.record(&model, &stop.evidence.annotate(&stop.error.to_string()));
+    for (shard, stop) in host.missed_stops() {
+        let failure = crate::ShardError::from(stop);
+        process.crashes.record(&shard, &failure, &failure.to_string());
     }
 
     // The ledger says which engines are needed until a coordinator does.

@@ -1,8 +1,8 @@
 //! Decodes what a coordinator sends to this node: its desired state, and the coordinators.
 
-use helixflow_control::{AcceptedState, DesiredShard, DesiredState, StandbyOrders};
+use helixflow_control::{AcceptedState, CheckedVersion, DesiredShard, DesiredState, StandbyOrders};
 use helixflow_env::net::check_address;
-use helixflow_model::{Epoch, Incarnation, ModelSpec, ReplicaId, WeightsId};
+use helixflow_model::{Epoch, Incarnation, ModelSpec, ReplicaId, VersionCheck, WeightsId};
 use helixflow_proto::convert::{InvalidMessage, model_from_wire, model_to_wire};
 use helixflow_proto::v1;
 
@@ -41,8 +41,8 @@ pub(crate) fn standby_orders(
     accepted: &AcceptedState,
 ) -> StandbyOrders {
     let deployed = wire.as_ref().map(|wire| wire.deployed_weights.iter().copied().map(WeightsId).collect());
-    let v1::StandbyOrders { may_sleep, prefetches, kv_cache_quotas, restarts, .. } = wire.unwrap_or_default();
-    let prefetches = prefetches.into_iter().filter_map(|shard| decode_shard(shard).ok()).collect();
+    let wire = wire.unwrap_or_default();
+    let prefetches = wire.prefetches.into_iter().filter_map(|shard| decode_shard(shard).ok()).collect();
 
     // The supervisor ignores the state of a coordinator that lags behind, so all accepted shards stay then.
     let is_stale = (desired.incarnation, desired.epoch) < (accepted.incarnation, accepted.epoch);
@@ -53,8 +53,24 @@ pub(crate) fn standby_orders(
 
     let assigned = desired.shards.iter().chain(accepted.shards.values().filter(stays)).cloned().collect();
     let restarts =
-        restarts.iter().map(|restart| (ReplicaId(restart.replica), restart.clears_cache)).collect();
-    StandbyOrders { assigned, prefetches, deployed, may_sleep, kv_cache_quotas, restarts }
+        wire.restarts.iter().map(|restart| (ReplicaId(restart.replica), restart.clears_cache)).collect();
+
+    StandbyOrders {
+        assigned,
+        prefetches,
+        deployed,
+        may_sleep: wire.may_sleep,
+        kv_cache_quotas: wire.kv_cache_quotas,
+        restarts,
+        checked_versions: wire.checked_versions.into_iter().filter_map(decode_checked_version).collect(),
+        // A coordinator that lags behind may not know the newest image.
+        images: (wire.has_engine_checks && !is_stale).then(|| wire.deployed_images.into_iter().collect()),
+    }
+}
+
+fn decode_checked_version(wire: v1::CheckedVersion) -> Option<CheckedVersion> {
+    let spec = model_from_wire(wire.model, wire.details).ok()?;
+    Some(CheckedVersion { spec, check: VersionCheck::new(wire.classes, wire.skips_objections) })
 }
 
 /// Decodes an assignment with its model.

@@ -226,7 +226,8 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         ShortfallReason::NoHostMemory { .. } => "no-host-memory",
         ShortfallReason::NoDecoder => "no-decoder",
         // The old replicas serve meanwhile, so a long download must not raise an alert.
-        ShortfallReason::AwaitsWeights => return,
+        ShortfallReason::AwaitsWeights | ShortfallReason::AwaitsEngines => return,
+        ShortfallReason::UnfitEngines | ShortfallReason::NoSuccessor => "unfit-engine",
         ShortfallReason::NoLiveNode => "no-live-node",
         ShortfallReason::OutsideRegions => "outside-regions",
         ShortfallReason::WrongLabels => "wrong-labels",
@@ -241,6 +242,7 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         | ShortfallReason::GpusTooSmall { .. } => "unmet-gpu-request",
         ShortfallReason::GpusUnknown
         | ShortfallReason::NoFreeGpus { .. }
+        | ShortfallReason::AwaitsStart
         | ShortfallReason::AwaitsTurn
         | ShortfallReason::AwaitsRoom => "no-free-gpu",
         ShortfallReason::TooHot => "too-hot",

@@ -19,6 +19,7 @@ mod compliance;
 pub mod config;
 mod console;
 mod coordinator;
+pub mod deployment_keys;
 mod digests;
 mod error;
 mod gauges;

@@ -9,19 +9,20 @@ use futures::future::{join, join_all};
 use helixflow_env::Network;
 use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive};
 use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
-use helixflow_policy::engine_check::EngineAdvice;
+use helixflow_policy::engine_check::{EngineAdvice, without_guesses};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, keep_known_settings, set_up};
 use helixflow_policy::state::{ClusterState, Node, NodeHealth, VersionSettings};
 use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::convert::{model_to_wire, parse_gpu_request};
-use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::error::{Reason, invalid_argument, pull_status, status};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::describe_model_request::Model;
 use helixflow_proto::v1::inspection_service_client::InspectionServiceClient;
 use helixflow_proto::v1::model_service_server::ModelService;
 use helixflow_proto::v1::{
     DescribeModelRequest, DescribeModelResponse, FindEngineRequest, FoundEngine, InspectModelRequest,
+    PrepareImageRequest, PreparedImage,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -38,6 +39,8 @@ const FURTHER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_FURTHER_NODES: usize = 64;
 /// The nodes that are asked in turn, in case some do not answer.
 const MAX_ATTEMPTS: usize = 3;
+/// The nodes that are asked in turn to pull an image.
+const MAX_IMAGE_ATTEMPTS: usize = 8;
 /// The different sets of engines whose nodes are asked.
 const MAX_ENGINE_SETS: usize = 16;
 
@@ -67,7 +70,7 @@ impl ModelService for Service {
             Some(Model::Name(name)) => {
                 self.inspect(
                     &nodes,
-                    InspectModelRequest { name, quantization: request.quantization, commit: String::new() },
+                    InspectModelRequest { name, quantization: request.quantization, ..Default::default() },
                     &context,
                 )
                 .await?
@@ -167,7 +170,82 @@ impl Service {
 
         let required = required.into_iter().collect::<Result<Vec<_>, _>>()?;
         let answers = required.into_iter().chain(optional.into_iter().flatten()).flatten();
-        answers.filter(|(_, found)| !found.name.is_empty()).map(offer).collect()
+        let offers =
+            answers.filter(|(_, found)| !found.name.is_empty()).map(offer).collect::<Result<_, _>>()?;
+
+        Ok(if model.spec.launch.image.is_some() { without_guesses(offers) } else { offers })
+    }
+
+    /// Returns the program behind an engine's name, such as `vllm`; `None` if no live node tells. Any model serves for the question.
+    pub(crate) async fn engine_kind(
+        &self,
+        state: &ClusterState,
+        engine: &str,
+        model: &ModelSpec,
+        context: &CallContext,
+    ) -> Option<String> {
+        let plain = ModelSpec { requires: Default::default(), launch: Default::default(), ..model.clone() };
+        let (model, details) = model_to_wire(plain.with_engine(engine).ok()?);
+        let request = FindEngineRequest { model: Some(model), details, ..Default::default() };
+
+        let nodes = self.nodes_with_engine(state, &VersionSettings::default(), engine);
+        let call = |mut client: NodeClient, request| async move { client.find_engine(request).await };
+        let (_, found) = self.ask(&nodes, request, &within(context, FURTHER_TIMEOUT), call).await.ok()??;
+
+        Some(found.kind).filter(|kind| !kind.is_empty())
+    }
+
+    /// Has one node pull an image and ask it for its flags. The other nodes follow once the cluster has the version.
+    pub(crate) async fn prepare_image(
+        &self,
+        state: &ClusterState,
+        placement: &VersionSettings,
+        request: PrepareImageRequest,
+        context: &CallContext,
+    ) -> Result<PreparedImage, Status> {
+        let call = |mut client: NodeClient, request| async move { client.prepare_image(request).await };
+        let mut first_refusal = None;
+
+        // Nodes differ in what they permit, and in what they can pull.
+        let nodes = self.nodes_with_engine(state, placement, &request.engine);
+        for node in nodes.chunks(1).take(MAX_IMAGE_ATTEMPTS) {
+            let answer = self.ask(node, request.clone(), &within(context, ENGINE_TIMEOUT), call).await;
+            let refusal = match answer {
+                Ok(None) => continue,
+                Ok(Some((node, prepared))) if !prepared.refusal.is_empty() => {
+                    status(Reason::Refused, format!("on {}, {}", host(node), prepared.refusal))
+                }
+                Ok(Some((node, prepared))) if prepared.digest.is_empty() => {
+                    return Err(pull_status(format!(
+                        "{} is pulling and checking the image {}",
+                        host(node),
+                        request.image
+                    )));
+                }
+                Ok(Some((_, prepared))) => return Ok(prepared),
+                Err(error) => error,
+            };
+            first_refusal.get_or_insert(refusal);
+        }
+
+        let no_node = || {
+            status(
+                Reason::Refused,
+                format!("no live node with the engine {} can pull it: start one", request.engine),
+            )
+        };
+        Err(first_refusal.unwrap_or_else(no_node))
+    }
+
+    fn nodes_with_engine<'a>(
+        &self,
+        state: &'a ClusterState,
+        placement: &VersionSettings,
+        engine: &str,
+    ) -> Vec<&'a Node> {
+        let mut nodes = self.live_nodes(state, placement);
+        nodes.retain(|node| node.gpus.iter().flat_map(|gpu| gpu.engines()).any(|name| name == engine));
+        nodes
     }
 
     /// Returns the first node that can be reached, with its answer; `None` if none can.
@@ -236,6 +314,10 @@ fn within(context: &CallContext, limit: Duration) -> CallContext {
     }
 }
 
+fn host(node: &Node) -> &str {
+    if node.inventory.host.is_empty() { &node.advertise } else { &node.inventory.host }
+}
+
 fn offer((node, found): (&Node, FoundEngine)) -> Result<EngineOffer, Status> {
     let FoundEngine {
         name,
@@ -248,10 +330,13 @@ fn offer((node, found): (&Node, FoundEngine)) -> Result<EngineOffer, Status> {
         recipe,
         tuning,
         command,
+        has_image,
+        ..
     } = found;
 
     let advice = EngineAdvice {
-        host: if node.inventory.host.is_empty() { &node.advertise } else { &node.inventory.host }.clone(),
+        host: host(node).to_owned(),
+        has_image,
         objection: Some(objection).filter(|objection| !objection.is_empty()),
         notes,
         tuning: tuning.unwrap_or_default().into(),

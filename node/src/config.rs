@@ -7,6 +7,7 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::attached::check_repositories;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
@@ -145,6 +146,10 @@ pub struct NodeConfig {
     /// `engines = ["vllm"]`, `"sglang"` or `"llama-server"`.
     #[serde(default, deserialize_with = "read_engines")]
     pub engines: Vec<EngineConfig>,
+    /// The repositories whose images a deployment may name, such as `["vllm/vllm-openai"]`. The default is the repositories of the images
+    /// in `engines`, and an empty list permits none.
+    #[serde(default)]
+    pub allowed_images: Option<Vec<String>>,
     /// The unprivileged user that attached engines run as, without the node's credentials. The default is the node's own user.
     #[serde(default)]
     pub engine_user: Option<String>,
@@ -261,6 +266,8 @@ impl NodeConfig {
         check_labels(&self.labels).map_err(|problem| ConfigError::Value { key: "labels", problem })?;
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         check_engines(&self.engines)?;
+        check_repositories(self.allowed_images.as_deref().unwrap_or_default())
+            .map_err(|problem| ConfigError::Value { key: "allowed_images", problem })?;
         self.simulated.check().map_err(|(key, problem)| ConfigError::Value { key, problem })?;
 
         let value = |problem| ConfigError::Value { key: "grpc.advertise", problem };

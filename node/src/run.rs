@@ -102,11 +102,10 @@ async fn run_until(
 
     let plan = node_plan(&config, &env, identity, &gpus, tls.clone());
     let ShardLoader { weights, engines, gpu_memory, sleepers, .. } = &*Arc::clone(&plan.host);
-    let inspection =
-        InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
+    let inspection = InspectionGrpcService::new(weights.cache.clone(), Arc::clone(engines), *gpu_memory);
     let mut actors = start_actors(plan).await?;
 
-    let _engines = spawn_scoped(Arc::clone(engines).run(weights.link().orders.subscribe()));
+    let _engines = spawn_scoped(Arc::clone(engines).run(weights.link().clone()));
     let leaving = CancellationToken::new();
     let stop = CancellationToken::new();
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
@@ -413,7 +412,11 @@ fn node_plan(
     tls: Option<Arc<Tls>>,
 ) -> NodePlan<ShardLoader> {
     let engines = Arc::new(AttachedEngines::new(config, env.clone(), identity.inventory.gpus.clone()));
+
+    // A report without a list of verdicts is that of a release which checks no engines.
     let standby = StandbyLink::default();
+    standby.report.send_modify(|report| report.get_or_insert_default().engine_verdicts = Some(Vec::new()));
+
     let cache = WeightCache {
         directory: CacheDirectory {
             path: config.weights_dir(),

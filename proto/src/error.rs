@@ -22,6 +22,9 @@ const PUSHBACK: &str = "grpc-retry-pushback-ms";
 /// Key in the metadata of an error that marks it as the result of a stalled engine.
 const STALLED: &str = "stalled";
 
+/// Key in the metadata of a refusal that lasts only until a node has pulled an image.
+const PULLING: &str = "pulling";
+
 /// The metadata of a node's error that has its [`EngineFault`].
 const ENGINE_FAULT: &str = "helixflow-engine-fault";
 
@@ -252,6 +255,16 @@ pub fn retry_after(status: &Status) -> Option<Duration> {
 /// Creates a status with a reason.
 pub fn status(reason: Reason, message: impl Into<String>) -> Status {
     with_metadata(reason, message, BTreeMap::new())
+}
+
+/// Creates the status of a change that has to be repeated once a node has pulled its image.
+pub fn pull_status(message: impl Into<String>) -> Status {
+    with_metadata(Reason::Refused, message, BTreeMap::from([(PULLING.to_owned(), true.to_string())]))
+}
+
+/// Returns whether a status is one of [`pull_status`].
+pub fn awaits_pull(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.metadata.contains_key(PULLING))
 }
 
 /// Creates the status of a request whose engine has stalled.

@@ -5,7 +5,9 @@ pub mod compatibility;
 pub mod context;
 pub mod convert;
 pub mod error;
+pub mod file_names;
 pub mod hello;
+pub mod hub_name;
 pub mod json;
 pub mod shown;
 

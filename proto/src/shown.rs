@@ -125,6 +125,8 @@ pub struct ShownReplica {
     /// The error of the last of these attempts.
     pub last_error: Option<String>,
     pub numerics_class: String,
+    /// The version that its attached engine reports.
+    pub engine_version: Option<String>,
     pub queued: u32,
     pub active: u32,
     /// Maximum number of sequences in its batch; 0 if the node does not report it.
@@ -311,6 +313,7 @@ impl From<v1::ReplicaReport> for ShownReplica {
             failed_attempts: wire.failures.as_ref().map_or(0, |failures| failures.count),
             last_error: wire.failures.map(|failures| failures.last_error),
             numerics_class: wire.numerics_class,
+            engine_version: Some(wire.engine_version).filter(|version| !version.is_empty()),
             queued: load.queued,
             active: load.active,
             sequences: load.sequences,

@@ -23,6 +23,7 @@ PACKAGING     := $(TOOLS)/packaging
 SITE_BUILDER  := $(TOOLS)/site
 SDK_GENERATOR := $(TOOLS)/sdk
 NODE          := $(TOOLS)/node
+JS_LINTERS    := $(TOOLS)/js-linters
 OIDC_PROVIDER := $(TOOLS)/oidc-provider
 SCHEMAS       := $(TOOLS)/schemas
 PROVIDERS     := $(TOOLS)/providers
@@ -136,7 +137,8 @@ $(NODE)/installed: tests/scripts/node/package-lock.json
 $(SCHEMAS)/installed: tests/deployment/schemas/package-lock.json
 $(NODE_CLIENTS)/installed: tests/scripts/client_packages/package-lock.json
 $(OIDC_PROVIDER)/installed: tests/scripts/provider_packages/package-lock.json
-$(NODE)/installed $(SCHEMAS)/installed $(NODE_CLIENTS)/installed $(OIDC_PROVIDER)/installed:
+$(JS_LINTERS)/installed: tests/scripts/lint_packages/package-lock.json
+$(NODE)/installed $(SCHEMAS)/installed $(NODE_CLIENTS)/installed $(OIDC_PROVIDER)/installed $(JS_LINTERS)/installed:
 	@command -v npm >/dev/null || { echo "npm is missing: install Node.js 20 or later"; exit 1; }
 	mkdir -p $(@D) && cp $(<D)/package.json $(<D)/package-lock.json $(@D)
 	cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund
@@ -228,7 +230,7 @@ CONTAINER_HOST := $(CURDIR)/tests/scripts/container_host.sh $(CONTAINERS)
 
 $(CONTAINERS)/installed:
 	tests/scripts/unpack_debian.sh $(TOOLS) $(@D) install \
-	    busybox-static containerd containernetworking-plugins docker.io iproute2 iptables podman runc
+	    busybox-static containerd containernetworking-plugins docker.io docker-registry iproute2 iptables podman runc
 	touch $@
 
 $(PROVIDERS)/installed:

@@ -89,8 +89,8 @@ verify-batches: product-tools ## Run batches through random faults and with 50,0
 	cargo test --workspace --locked --lib batch_faults:: -- --ignored
 	$(PRODUCT_TESTS) batches_survive_failures:: -- --ignored --nocapture --test-threads 1
 
-verify-containers: product-tools $(CONTAINERS)/installed ## As root, serve from containers of Docker and Podman, kill their node and guard, and use the cache tiers as engine_user
-	$(PRODUCT_TESTS) --config 'target."cfg(all())".runner="$(CONTAINER_HOST)"' -- engines_run_in_containers:: confined_engines --ignored --test-threads 1
+verify-containers: product-tools $(CONTAINERS)/installed ## As root, serve from containers of Docker and Podman, kill their node and guard, roll out images, and use the cache tiers as engine_user
+	$(PRODUCT_TESTS) --config 'target."cfg(all())".runner="$(CONTAINER_HOST)"' -- engines_run_in_containers:: images_are_rolled_out:: confined_engines --ignored --test-threads 1 --nocapture
 
 verify-studies: export HELIXFLOW_FULL_COUNTS := 1
 verify-studies: ## Run the whole-cluster simulations of `make test` with their full samples, and the routing study

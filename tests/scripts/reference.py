@@ -207,7 +207,9 @@ def keys(name: str, prefix: str = "") -> Iterator[list[str]]:
         key, doc = prefix + (field.serde("rename") or field.name), field.doc
         if alias := field.serde("alias"):
             doc += f" Alias: `{alias}`."
-        inner, is_array = re.sub(r"^(?:Option|Vec)<(.*)>$", r"\1", field.type), field.type.startswith("Vec<")
+        present = re.sub(r"^Option<(.*)>$", r"\1", field.type)
+        inner = re.sub(r"^Vec<(.*)>$", r"\1", present)
+        is_array = inner != present
         kind = next((kind for kind, types in SCALARS.items() if inner in types), None)
         if re.fullmatch(r"BTreeMap<\w+, String>", inner):
             kind = "table of strings"

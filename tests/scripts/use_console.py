@@ -270,7 +270,7 @@ def be_an_admin(site: Site, ann: Page, key: str) -> None:
     actions = json.loads(site.shell("helixflow audit --json"))
     done = {one["action"] for one in actions if one["operator"] == "user root@example.com"}
     assert done == {
-        "SignIn", "ApplyDeployments", "ReadLogs", "CancelAnyBatch", "RemoveModel", "RollBackDeployment", "ScaleModel",
+        "SignIn", "EditDeployment", "ReadLogs", "CancelAnyBatch", "RemoveModel", "RollBackDeployment", "ScaleModel",
         "SetScheduling", "SetQuotas", "RevokePerson",
     }, done  # fmt: skip
     press(page.locator("#sign-out"))

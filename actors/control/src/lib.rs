@@ -60,7 +60,7 @@ pub use request_watch::{BatchSample, RequestProgress, RequestWatch, WatchedReque
 pub use restart::{Restart, RestartBudget, RestartPolicy};
 pub use shared_download::{CopyFailure, FileState, Origin, PeerFiles, SharedDownload};
 pub use stall_timer::{EngineSign, StallTimer};
-pub use standby::{StandbyOrders, sleepers_to_stop, wakes};
+pub use standby::{CheckedVersion, StandbyOrders, sleepers_to_stop, wakes};
 pub use start_timeout::{StartLimit, StartTimeout};
 pub use thermal::ClockOrder;
 pub use warm_up::{WarmUpRoom, WarmUpSlices};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Bytes, GpuId, Permille, ReplicaId, Sleeper, WeightsId};
+use helixflow_model::{Bytes, GpuId, ModelSpec, Permille, ReplicaId, Sleeper, VersionCheck, WeightsId};
 
 use crate::{DesiredShard, WeightUse};
 
@@ -21,6 +21,19 @@ pub struct StandbyOrders {
     pub kv_cache_quotas: BTreeMap<String, u64>,
     /// The shards that an admin restarts, each with whether it empties its disk tier.
     pub restarts: BTreeMap<ReplicaId, bool>,
+    /// The versions that the node could get, for each of which it reports whether its engine can run it.
+    pub checked_versions: Vec<CheckedVersion>,
+    /// The images of all versions in the cluster; `None` until a coordinator has sent them.
+    pub images: Option<BTreeSet<String>>,
+}
+
+/// A version for which the node checks its engine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedVersion {
+    /// The version, with only one of its files.
+    pub spec: ModelSpec,
+    /// The further inputs of the check.
+    pub check: VersionCheck,
 }
 
 impl StandbyOrders {

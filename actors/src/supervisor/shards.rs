@@ -306,7 +306,7 @@ impl<R: RunningShard> Shards<R> {
     }
 
     fn record_failure(&self, fence: Fence, failure: &ShardError) {
-        let ShardError { blamed, evidence, .. } = *failure;
+        let blamed = failure.blamed;
         let error = failure.to_string();
         let error = error.as_str();
         tracing::error!(replica = %fence.replica, generation = %fence.generation, error, "shard failed");
@@ -323,9 +323,7 @@ impl<R: RunningShard> Shards<R> {
                 // All members of a group fail together, so only its head counts the crash.
                 let is_follower = rank.is_some_and(|rank| rank.rank > 0);
                 if *phase == ShardPhase::Ready && !is_follower {
-                    let cause = &failures.last_error;
-                    let cause = evidence.map_or_else(|| cause.clone(), |evidence| evidence.annotate(cause));
-                    self.crashes.record(&shard.desired.spec.id, &cause);
+                    self.crashes.record(&shard.desired, failure, &failures.last_error);
                 }
             });
         }

@@ -36,9 +36,8 @@ pub(crate) async fn form_groups(
 
         let (model, details) =
             model_to_wire(spec.with_parallelism(ReplicaShape { nodes, tensor: 1, pipeline: nodes, data: 1 }));
-        client
-            .add_version(AddModelRequest { model: Some(model), details, ..AddModelRequest::default() })
-            .await?;
+        let request = AddModelRequest { model: Some(model), details, ..AddModelRequest::default() };
+        Box::pin(client.add_version(request)).await?;
     }
 
     Ok(())

@@ -30,6 +30,7 @@ use helixflow_proto::v1::{
     ShardTranscribeRequest, ShardTranscribeResponse, StreamEnd, StreamStart, TokenChunk, TokenizeResponse,
     ToolCallStart, UpdateHandoverRequest, UpdateHandoverResponse, Usage,
 };
+use helixflow_proto::v1::{PrepareImageRequest, PreparedImage};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -420,6 +421,13 @@ impl InspectionService for Inspection {
     /// An engine without a name is the built-in one.
     async fn find_engine(&self, _: Request<FindEngineRequest>) -> Result<Response<FoundEngine>, Status> {
         Ok(Response::new(FoundEngine::default()))
+    }
+
+    async fn prepare_image(
+        &self,
+        _: Request<PrepareImageRequest>,
+    ) -> Result<Response<PreparedImage>, Status> {
+        Err(status(Reason::Refused, "the simulation has no registry"))
     }
 }
 

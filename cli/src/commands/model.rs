@@ -110,6 +110,7 @@ pub(crate) enum Command {
     #[command(
         after_help = "The new version inherits the settings that no option names. It starts on spare GPUs, or else replaces the old replicas a few at a\n\
             time, and is rolled back if it fails. The leader runs the rollout; this command only waits for it.\n\n  \
+            helixflow model rollout coder --image vllm/vllm-openai:v0.36.0     move to another image\n  \
             helixflow model rollout tuned.gguf --name assistant --traffic 10   try it with a tenth of the requests\n  \
             helixflow model rollout tuned.gguf --name assistant                then with all\n  \
             helixflow model rollback assistant                                 or return to the version before"
@@ -117,6 +118,16 @@ pub(crate) enum Command {
     Rollout(deploy::RolloutArgs),
     /// Return to the version that a rollout replaced
     Rollback {
+        /// Model id, as shown by `helixflow status`
+        id: String,
+        /// Let this rollback alone stop the only replica before its successor is ready, if no GPU is spare
+        #[arg(long)]
+        allow_downtime: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Go on with a rollout that a crash has halted
+    Resume {
         /// Model id, as shown by `helixflow status`
         id: String,
         #[command(flatten)]
@@ -185,7 +196,10 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Capacity(args) => capacity::run(&args)?,
         Command::Scale(args) => scale::run(&args)?,
         Command::Rollout(args) => return deploy::roll_out(&args),
-        Command::Rollback { id, target } => return deploy::roll_back(&id, &target),
+        Command::Rollback { id, allow_downtime, target } => {
+            return deploy::roll_back(&id, allow_downtime, &target);
+        }
+        Command::Resume { id, target } => return deploy::resume(&id, &target),
         Command::Restart(args) => restart::run(&args)?,
         Command::Blocks { json, target } => blocks::list(json, &target)?,
         Command::Unblock { ids, target, .. } => blocks::lift(ids, &target)?,

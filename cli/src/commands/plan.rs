@@ -68,7 +68,7 @@ pub(crate) fn render(PlanResponse { moves, blocked, autoscaling, rollouts }: &Pl
         let _ = writeln!(text, "  {step}");
     }
 
-    for BlockedModel { summary, obstacles } in blocked {
+    for BlockedModel { summary, obstacles, .. } in blocked {
         let _ = writeln!(text, "\n{summary}");
         let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for obstacle in obstacles {
@@ -112,6 +112,7 @@ mod tests {
         let obstacles =
             (1..=10).map(|node| obstacle(node, "is hot")).chain([obstacle(11, "does not report")]);
         let blocked = BlockedModel {
+            is_temporary: false,
             summary: "m version 1 lacks a replica: …".to_owned(),
             obstacles: obstacles.collect(),
         };

@@ -62,7 +62,10 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
 
 fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
-    let added = connection.wait(connection.client.recipes()).map_err(with_upgrade_advice)?;
+    let listed = connection.wait(connection.client.recipes_with_warnings()).map_err(with_upgrade_advice)?;
+    print_warnings(&listed.warnings);
+
+    let added = listed.recipes;
     let shipped = shipped_recipes().iter().filter(|(name, _)| !added.contains_key(*name));
     let own = added.iter().map(|(name, recipe)| (name, "added", Recipe::from(recipe.clone())));
     let all = own.chain(shipped.map(|(name, recipe)| (name, "shipped", recipe.clone())));
@@ -104,17 +107,55 @@ fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
     recipe.check(name).map_err(|problem| anyhow!("{}: {problem}", file.display()))?;
 
     let chat_note = if recipe.chat.is_empty() { "" } else { "; its [[chat]] settings hold at once" };
+    let dropped = dropped_settings(name, &recipe);
+
     let connection = target.open()?;
-    if !connection
-        .wait(connection.client.set_recipe(name, Some(recipe.into())))
-        .map_err(with_upgrade_advice)?
-    {
+    let answer = connection.wait(connection.client.set_recipe_with_warnings(name, Some(recipe.into())));
+    let answer = answer.map_err(with_upgrade_advice)?;
+
+    print_warnings(&[answer.warnings, dropped].concat());
+    if !answer.has_changed {
         return terminal::line(format_args!("recipe {name} is unchanged"));
     }
 
     terminal::line(format_args!(
         "recipe {name} is set: new models get it, and `helixflow model rollout MODEL` gives it to a deployed one{chat_note}"
     ))
+}
+
+/// Describes the required settings of the shipped recipes that an added one puts out of use, since a model gets only one recipe.
+fn dropped_settings(name: &str, recipe: &Recipe) -> Vec<String> {
+    let mut warnings = Vec::new();
+
+    for (shipped_name, shipped) in shipped_recipes() {
+        let model_types = shipped.model_types.iter().map(String::as_str);
+        let (covered, others): (Vec<&str>, Vec<&str>) =
+            model_types.partition(|model_type| recipe.covers(&shipped.engine, model_type));
+
+        let lacking = recipe.lacks_from(shipped);
+        if !covered.is_empty() && !lacking.is_empty() {
+            warnings.push(format!(
+                "it replaces the shipped recipe {shipped_name} for {}, and drops its required {}: start from `helixflow recipe show {shipped_name}` to keep them",
+                covered.join(", "),
+                lacking.join(", ")
+            ));
+        }
+
+        if shipped_name == name && !others.is_empty() {
+            warnings.push(format!(
+                "it has the name of a shipped recipe, which {} no longer gets: use another name",
+                others.join(", ")
+            ));
+        }
+    }
+
+    warnings
+}
+
+fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        terminal::message(format_args!("warning: {}", terminal::escape(warning)));
+    }
 }
 
 fn remove(name: &str, target: &Target) -> anyhow::Result<()> {
@@ -134,4 +175,28 @@ fn remove(name: &str, target: &Target) -> anyhow::Result<()> {
 
 fn unknown(name: &str) -> anyhow::Error {
     anyhow!("there is no recipe {name:?}: `helixflow recipe list` shows them")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recipe_names_the_required_settings_of_the_shipped_one_that_it_drops() {
+        let shipped = &shipped_recipes()["minimax-m3"];
+        assert_eq!(dropped_settings("ours", shipped), [""; 0]);
+
+        let warnings = dropped_settings("ours", &Recipe { settings: Vec::new(), ..shipped.clone() });
+        assert!(
+            warnings[0].contains("minimax-m3") && warnings[0].contains("--block-size=128"),
+            "{warnings:?}"
+        );
+    }
+
+    #[test]
+    fn no_shipped_recipe_has_a_slip() {
+        for (name, recipe) in shipped_recipes() {
+            assert_eq!([recipe.mistakes(), recipe.doubts(&[])].concat(), [""; 0], "{name}");
+        }
+    }
 }

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{DeploymentSpec, InvalidSetting, ModelId, ModelSource, ModelSpec, ReplicaTemplate};
+use helixflow_model::{
+    DeploymentSpec, Epoch, InvalidSetting, ModelId, ModelSource, ModelSpec, ReplicaTemplate, VersionCheck,
+};
 
 use crate::model_setup::ModelChoices;
 use crate::state::{
-    ClusterState, DeploymentChange, ModelKey, TargetVersion, is_same_model, replicas_after_change,
+    ChangeOptions, ClusterState, DeploymentChange, ModelKey, TargetVersion, is_same_model,
+    replicas_after_change,
 };
 
 /// The most names that an error lists.
@@ -60,10 +63,39 @@ pub fn change_to(
     let known = state.deployment(name);
     spec.replicas = replicas_after_change(known.as_ref(), &spec, version.name());
     spec.prefill = spec.prefill.after(known.as_ref().map(|deployment| deployment.spec.prefill));
+
     let expected = known
+        .as_ref()
         .map(|deployment| deployment.changed)
         .or(state.adapters().get(name).map(|adapter| adapter.changed));
-    DeploymentChange { expected: expected.unwrap_or_default(), spec, version }
+    let implied = known.filter(|deployment| deployment.changed == Epoch(0) && state.checks_engines());
+    let expected_implied = implied.map(|deployment| (deployment.version, deployment.spec.replicas));
+
+    let options = ChangeOptions { expected_implied, ..ChangeOptions::default() };
+    DeploymentChange { expected: expected.unwrap_or_default(), spec, version, options }
+}
+
+/// Returns the check that nodes are to make of their engines for the version of a change; `None` if that stays as it is.
+///
+/// `classes` are the `architectures` of a new version.
+pub fn engine_check(
+    state: &ClusterState,
+    name: &ModelId,
+    version: &TargetVersion,
+    classes: Vec<String>,
+    skips_objections: bool,
+) -> Option<VersionCheck> {
+    let key = ModelKey { id: name.clone(), version: version.name().to_owned() };
+
+    // An admin may accept the objections to a version later, and a further change does not take that back.
+    if state.models().contains_key(&key) {
+        let present = state.version_settings(&key).engine_check.clone().filter(|_| skips_objections)?;
+        return Some(VersionCheck { skips_objections, ..present });
+    }
+
+    let is_attached =
+        matches!(version, TargetVersion::Described { spec, .. } if spec.requires.engine().is_some());
+    (is_attached && state.checks_engines()).then(|| VersionCheck::new(classes, skips_objections))
 }
 
 fn check_known(
@@ -98,14 +130,40 @@ pub fn version_of<'a>(
     state.models().get(&ModelKey { id: name.clone(), version })
 }
 
-/// Returns the commit that a deployment runs, unless the template names other weights: a changed flag must not change them.
-pub fn pinned_commit(state: &ClusterState, name: &ModelId, template: &ReplicaTemplate) -> Option<String> {
+/// Returns the version that a deployment runs, unless the template names other weights: a changed flag must not change them.
+pub fn version_with_files<'a>(
+    state: &'a ClusterState,
+    name: &ModelId,
+    template: &ReplicaTemplate,
+) -> Option<&'a ModelSpec> {
     let deployment =
         state.deployment(name).filter(|deployment| deployment.spec.template.model == template.model)?;
-    match state.models().get(&ModelKey { id: name.clone(), version: deployment.version })?.sources.first()? {
+    state.models().get(&ModelKey { id: name.clone(), version: deployment.version })
+}
+
+/// Returns the commit of [`version_with_files`], if that is from the hub.
+pub fn pinned_commit(state: &ClusterState, name: &ModelId, template: &ReplicaTemplate) -> Option<String> {
+    match version_with_files(state, name, template)?.sources.first()? {
         ModelSource::Hf { revision, .. } => Some(revision.clone()),
         _ => None,
     }
+}
+
+/// Returns the template's image with the digest that the deployment has for it. A changed flag must not move a tag on, and a return to the
+/// previous image must not need its registry.
+pub fn pinned_image(state: &ClusterState, name: &ModelId, template: &ReplicaTemplate) -> Option<String> {
+    if let Some(version) = version_of(state, name, template) {
+        return version.launch.image.clone();
+    }
+
+    let deployment = state.deployment(name)?;
+    let previous = deployment.previous.map(|previous| (previous.template, previous.version));
+    let (_, version) = [(deployment.spec.template, deployment.version)]
+        .into_iter()
+        .chain(previous)
+        .find(|(earlier_template, _)| earlier_template.launch.image == template.launch.image)?;
+
+    state.models().get(&ModelKey { id: name.clone(), version })?.launch.image.clone()
 }
 
 /// Returns what the setup of a model needs of a template. A model that is deployed under its own id keeps its aliases.

@@ -1,6 +1,6 @@
 //! The engine check: combines the findings of several nodes on a model that is about to be added.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{InvalidSetting, Tuning};
 
@@ -11,6 +11,8 @@ use crate::model_setup::EngineOffer;
 pub struct EngineAdvice {
     /// The node's host name.
     pub host: String,
+    /// Whether the findings rest on the answer of the model's own image. A node that has not pulled the image only guesses.
+    pub has_image: bool,
     /// The reason why the engine is expected to fail at its start, with the next step.
     pub objection: Option<String>,
     /// Notes for the user.
@@ -70,4 +72,28 @@ pub fn common_tuning(offers: &[EngineOffer]) -> Tuning {
         common
     });
     common.unwrap_or_default()
+}
+
+/// Warns of the nodes that forbid a model which others accept. They get no replica, and keep the old ones.
+pub fn refusal_warnings(offers: &[EngineOffer]) -> Vec<String> {
+    let mut hosts: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for offer in offers {
+        if let Some(refusal) = &offer.refusal {
+            hosts.entry(refusal).or_default().insert(&offer.advice.host);
+        }
+    }
+
+    let warning = |(refusal, hosts): (&str, BTreeSet<&str>)| {
+        format!("warning: it cannot run on {}: {refusal}", Vec::from_iter(hosts).join(", "))
+    };
+    hosts.into_iter().map(warning).collect()
+}
+
+/// Leaves out the guesses of nodes that lack a model's image, if some node has asked that.
+pub fn without_guesses(mut offers: Vec<EngineOffer>) -> Vec<EngineOffer> {
+    if offers.iter().any(|offer| offer.advice.has_image) {
+        offers.retain(|offer| offer.advice.has_image || offer.refusal.is_some());
+    }
+
+    offers
 }

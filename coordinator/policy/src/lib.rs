@@ -1,7 +1,7 @@
 //! The cluster's decisions as pure functions.
 //!
 //! [`state`] is the replicated state and its `apply`; [`check`] verifies its invariants; [`validation`] judges
-//! the commands of admins; [`placement`] plans moves of
+//! the commands of admins; [`deployment_edit`] applies their edits; [`placement`] plans moves of
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
 //! [`capacity`] forecasts how many people fit into the caches; [`attempts`] decides when a request is given up; [`handover`] records handovers;
@@ -17,6 +17,7 @@ pub mod autoscale;
 pub mod batch;
 pub mod capacity;
 pub mod check;
+pub mod deployment_edit;
 pub mod deployment_setup;
 pub mod engine_check;
 pub mod failover;

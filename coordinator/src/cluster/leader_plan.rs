@@ -8,9 +8,11 @@ use std::time::Duration;
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_env::{Env, Network};
 use helixflow_gateway::telemetry::NodeReports;
+use helixflow_model::NodeId;
 use helixflow_model::{ClusterId, CoordinatorId, ModelId};
 use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::placement::{BlockedModel, PlacementInputs, explain};
+use helixflow_policy::placement::{EngineObstacle, UnfitReason};
 use helixflow_policy::power::supply_limits;
 use helixflow_policy::rollout::forecast;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome};
@@ -277,8 +279,23 @@ fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
     let describe = |(index, model): (usize, BlockedModel)| {
         let named = if index < MAX_EXPLAINED { MAX_UNFIT_NODES } else { 0 };
         let unfit_nodes = model.unfit_nodes.iter().take(named);
-        let unfit_nodes = unfit_nodes.map(|(id, why)| NodeObstacle { node: id.0, reason: why.to_string() });
-        v1::BlockedModel { summary: model.to_string(), obstacles: unfit_nodes.collect() }
+        let engine_obstacles = inputs.engine_obstacles.get(&model.model);
+
+        let to_obstacle = |(id, why): (&NodeId, &UnfitReason)| {
+            let reason = match engine_obstacles.and_then(|obstacles| obstacles.get(id)) {
+                Some(EngineObstacle::Unfit(problem)) if *why == UnfitReason::UnfitEngine => {
+                    format!("{why}: {problem}")
+                }
+                _ => why.to_string(),
+            };
+            NodeObstacle { node: id.0, reason }
+        };
+
+        v1::BlockedModel {
+            summary: model.to_string(),
+            obstacles: unfit_nodes.map(to_obstacle).collect(),
+            is_temporary: model.reason.is_temporary(),
+        }
     };
 
     PlanResponse {

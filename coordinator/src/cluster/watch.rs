@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use helixflow_model::{NodeId, SchedulingState, ShardAssignment, WeightsId};
+use helixflow_model::{ModelSpec, NodeId, SchedulingState, ShardAssignment, WeightsId};
 use helixflow_policy::failover::report_targets;
-use helixflow_policy::state::{ClusterState, ModelKey};
+use helixflow_policy::state::{ClusterState, ModelKey, ReplicaPool};
 use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{
-    AdapterTrial, Assignment, NodePart, OrderedRestart, PowerShare, ShardAdapter, StandbyOrders,
+    AdapterTrial, Assignment, CheckedVersion, NodePart, OrderedRestart, PowerShare, ShardAdapter,
+    StandbyOrders,
 };
 use helixflow_raft::Handle;
 use tokio::sync::watch;
@@ -80,6 +81,30 @@ fn adapter_trials(state: &ClusterState, node: NodeId) -> Vec<AdapterTrial> {
     trials.filter(|trial| !trial.adapters.is_empty()).collect()
 }
 
+/// Returns the versions for which a node checks its engine.
+fn checked_versions(state: &ClusterState, node: NodeId) -> Vec<CheckedVersion> {
+    let Some(node) = state.nodes().get(&node) else { return Vec::new() };
+
+    let to_order = |pool: ReplicaPool<'_>| {
+        // One file tells the format of the weights, and a new number of replicas must not repeat the check.
+        let files = &pool.spec.files;
+        let weights = files.iter().find(|file| file.path.ends_with(".safetensors")).or(files.first());
+        let spec =
+            ModelSpec { files: weights.cloned().into_iter().collect(), replicas: 0, ..pool.spec.clone() };
+
+        let (model, details) = model_to_wire(spec);
+        let check = state.version_settings(pool.key).engine_check.clone().unwrap_or_default();
+        CheckedVersion {
+            model: Some(model),
+            details,
+            classes: check.classes,
+            skips_objections: check.skips_objections,
+        }
+    };
+
+    state.checked_pools().filter(|pool| state.is_checked_by(*pool, node)).map(to_order).collect()
+}
+
 /// Returns the shards that a node is to run, each completed by `complete`, and the coordinators that it reports to.
 fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut ShardAssignment)) -> NodePart {
     let completed = |mut assignment| {
@@ -109,6 +134,9 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
             .restarted_on(node)
             .map(|(replica, clears_cache)| OrderedRestart { replica: replica.0, clears_cache })
             .collect(),
+        checked_versions: checked_versions(state, node),
+        deployed_images: state.deployed_images().into_iter().map(str::to_owned).collect(),
+        has_engine_checks: true,
     };
 
     let assignments = state.assignments(node);

@@ -7,13 +7,14 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::IntoResponse;
 use futures::StreamExt;
-use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_model::GpuRequest;
+use helixflow_proto::error::{Reason, awaits_pull, invalid_argument, status};
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::deployment_service_client::DeploymentServiceClient;
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{
-    ApplyDeploymentsRequest, ApplyDeploymentsResponse, Consistency, Deployment, DeploymentStatus,
+    ApplyDeploymentsResponse, Consistency, DeploymentStatus, EditDeploymentRequest, EditKind,
     ListDeploymentsRequest, LogBatch, PlanRequest, PlannedChange, ReadLogsRequest, RemoveModelRequest,
     RestartModelRequest, RollBackDeploymentRequest, ScaleModelRequest,
 };
@@ -24,6 +25,7 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use super::routes::{Answer, Call, answer};
+use crate::deployment_keys::diff_lines;
 
 /// The existing lines of each log that a reader gets.
 const LOG_TAIL: u32 = 500;
@@ -36,12 +38,16 @@ const SIGN_IN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct ModelForm {
     name: String,
     model: String,
-    engine: Option<String>,
+    engine: String,
+    image: Option<String>,
     gpus: Option<String>,
     context: Option<u32>,
     replicas: Option<u32>,
     traffic: Option<u32>,
     engine_args: Vec<String>,
+    allow_downtime: bool,
+    /// The version that the page has shown.
+    version: String,
     dry_run: bool,
 }
 
@@ -61,58 +67,32 @@ struct RestartForm {
 }
 
 impl ModelForm {
-    /// Returns the request that applies these options on top of a deployment.
-    fn apply_to(self, mut deployment: Deployment) -> Result<ApplyDeploymentsRequest, Status> {
-        if self
-            .engine_args
-            .iter()
-            .any(|argument| argument.to_lowercase().replace('_', "-").contains("remote-code"))
-        {
-            return Err(status(
-                Reason::NotAllowed,
-                "the console cannot trust code: use `helixflow model add --trust-remote-code`",
-            ));
+    /// Returns the edit that the command with these options sends.
+    fn into_edit(self, kind: EditKind) -> Result<EditDeploymentRequest, Status> {
+        let trusts_code =
+            |argument: &String| argument.to_lowercase().replace('_', "-").contains("remote-code");
+        if self.engine_args.iter().any(trusts_code) {
+            let advice = "the console cannot trust code: use `helixflow model add --trust-remote-code`";
+            return Err(status(Reason::NotAllowed, advice));
         }
 
-        let launch = deployment.launch.get_or_insert_default();
-        if deployment.model != self.model {
-            launch.trust_remote_code.clear();
-        }
+        let gpus = self.gpus.map(|gpus| gpus.parse::<GpuRequest>()).transpose();
+        let gpus = gpus.map_err(|error| invalid_argument("gpus", format!("gpus: {error}")))?;
 
-        if let Some(engine) = self.engine.filter(|engine| *engine != deployment.engine) {
-            deployment.engine = engine;
-            deployment.quantization = String::new();
-            launch.engine_args = Vec::new();
-        }
-
-        if !self.engine_args.is_empty() {
-            launch.engine_args = self.engine_args;
-        }
-
-        if let Some(gpus) = self.gpus {
-            let gpus = gpus
-                .parse::<helixflow_model::GpuRequest>()
-                .map_err(|error| invalid_argument("gpus", format!("gpus: {error}")))?;
-            deployment.gpu_thousandths = gpus.thousandths();
-            deployment.parallelism = None;
-        }
-
-        if self.replicas.is_some() {
-            deployment.replicas = self.replicas;
-            deployment.autoscaling = None;
-        }
-
-        deployment.rollout.get_or_insert_default().canary_percent =
-            self.traffic.filter(|percent| *percent != 100);
-        deployment.name = self.name;
-        deployment.model = self.model;
-        deployment.context = self.context.or(deployment.context);
-
-        Ok(ApplyDeploymentsRequest {
-            deployments: vec![deployment],
+        Ok(EditDeploymentRequest {
+            kind: kind.into(),
+            name: self.name,
+            model: self.model,
+            engine: self.engine,
+            image: self.image,
+            gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
+            context: self.context,
+            replicas: self.replicas,
+            traffic: self.traffic.or(Some(100)),
+            engine_args: self.engine_args,
+            allow_downtime: self.allow_downtime,
+            expected_version: self.version,
             dry_run: self.dry_run,
-            update_revision: true,
-            update_recipe: true,
             ..Default::default()
         })
     }
@@ -141,35 +121,14 @@ impl Call {
             .ok_or_else(|| status(Reason::UnknownModel, format!("{name} is not served: reload the page")))
     }
 
-    async fn apply(&self, mut request: ApplyDeploymentsRequest) -> Answer {
-        let mut client = DeploymentServiceClient::new(self.services.clone());
-        let has_arguments = |deployment: &&Deployment| {
-            deployment.launch.as_ref().is_some_and(|launch| !launch.engine_args.is_empty())
-        };
-
-        // Arguments belong to an engine, which a dry run without them finds.
-        if let Some(one) = request
-            .deployments
-            .first()
-            .filter(|deployment| deployment.engine.is_empty())
-            .filter(has_arguments)
+    /// Makes an edit. While a node pulls its image, the answer says so, and the page sends the edit again.
+    async fn edit(&self, request: EditDeploymentRequest) -> Answer {
+        match DeploymentServiceClient::new(self.services.clone()).edit_deployment(self.request(request)).await
         {
-            let deployments = vec![Deployment { launch: None, ..one.clone() }];
-            let question = ApplyDeploymentsRequest {
-                deployments,
-                dry_run: true,
-                skip_engine_check: true,
-                ..request.clone()
-            };
-            let found = client.apply_deployments(self.request(question)).await?.into_inner().deployments;
-            request
-                .deployments
-                .iter_mut()
-                .zip(found)
-                .for_each(|(deployment, found)| deployment.engine = found.engine);
+            Ok(response) => answer(describe(response.into_inner())),
+            Err(error) if awaits_pull(&error) => answer(json!({ "pulling": error.message() })),
+            Err(error) => Err(error),
         }
-
-        answer(describe(client.apply_deployments(self.request(request)).await?.into_inner()))
     }
 }
 
@@ -177,7 +136,10 @@ fn describe(ApplyDeploymentsResponse { mut deployments, plan }: ApplyDeployments
     let applied = deployments.pop().unwrap_or_default();
     let plan = plan.unwrap_or_default();
     let blocked: Vec<String> = plan.blocked.into_iter().map(|model| model.summary).collect();
+    let changes = if applied.before.is_some() { diff_lines(&applied) } else { Vec::new() };
+
     json!({
+        "name": applied.name, "changes": changes, "dropped": applied.dropped,
         "version": applied.version_after, "is_new_version": applied.version_before != applied.version_after, "notes": applied.notes,
         "estimates": applied.estimates, "command": applied.command, "moves": plan.moves, "rollouts": plan.rollouts, "blocked": blocked,
     })
@@ -192,7 +154,7 @@ pub(super) async fn list(call: Call) -> Answer {
             "replicas": deployment.replicas.unwrap_or(1), "is_autoscaled": deployment.autoscaling.is_some(),
             "ready_replicas": status.ready_replicas, "version": status.version, "previous_version": status.previous_version,
             "rollout": (status.rollout != 0).then_some(rollout), "obstacle": status.obstacle, "rollback_reason": status.rollback_reason,
-            "regression": status.regression,
+            "regression": status.regression, "halt_reason": status.halt_reason, "image": deployment.launch.unwrap_or_default().image,
         })
     };
     answer(
@@ -202,20 +164,23 @@ pub(super) async fn list(call: Call) -> Answer {
 
 pub(super) async fn add(call: Call) -> Answer {
     let form: ModelForm = call.visit.parameters()?;
-    if call.deployment(&form.name).await?.is_some() {
-        return Err(status(
-            Reason::Refused,
-            format!("{} is served already: roll it out, or choose another name", form.name),
-        ));
-    }
-
-    call.apply(form.apply_to(Deployment::default())?).await
+    call.edit(form.into_edit(EditKind::Create)?).await
 }
 
 pub(super) async fn roll_out(call: Call) -> Answer {
     let form: ModelForm = call.visit.parameters()?;
-    let known = call.served(&form.name).await?.deployment.unwrap_or_default();
-    call.apply(form.apply_to(known)?).await
+    call.edit(form.into_edit(EditKind::Rollout)?).await
+}
+
+pub(super) async fn resume(call: Call) -> Answer {
+    let Named { name } = call.visit.parameters()?;
+    call.edit(EditDeploymentRequest {
+        kind: EditKind::Change.into(),
+        name,
+        resume: true,
+        ..Default::default()
+    })
+    .await
 }
 
 pub(super) async fn scale(call: Call) -> Answer {
@@ -312,22 +277,15 @@ pub(super) async fn logs(call: Call) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_proto::v1::LaunchOptions;
-
     use super::*;
 
     #[test]
-    fn no_form_trusts_code_and_another_repository_loses_the_trust() {
-        let launch = Some(LaunchOptions { trust_remote_code: "commit".to_owned(), ..Default::default() });
-        let known = Deployment { model: "owner/a".to_owned(), launch, ..Default::default() };
-        let trust = |form: Value| {
-            let request = serde_json::from_value::<ModelForm>(form).ok()?.apply_to(known.clone()).ok()?;
-            Some(request.deployments[0].launch.clone()?.trust_remote_code)
-        };
+    fn no_form_trusts_code() {
+        let edit =
+            |form: Value| serde_json::from_value::<ModelForm>(form).ok()?.into_edit(EditKind::Rollout).ok();
 
-        assert_eq!(trust(json!({ "model": "owner/a", "context": 8 })).as_deref(), Some("commit"));
-        assert_eq!(trust(json!({ "model": "owner/b" })).as_deref(), Some(""));
-        assert_eq!(trust(json!({ "model": "owner/b", "trust_remote_code": "commit" })), None);
-        assert_eq!(trust(json!({ "model": "owner/b", "engine_args": ["--trust_remote_code"] })), None);
+        assert!(edit(json!({ "model": "owner/b", "engine_args": ["--seed=1"] })).is_some());
+        assert_eq!(edit(json!({ "model": "owner/b", "trust_remote_code": "commit" })), None);
+        assert_eq!(edit(json!({ "model": "owner/b", "engine_args": ["--trust_remote_code"] })), None);
     }
 }

@@ -19,7 +19,7 @@ const FILES: &[(&str, &str, &str)] = files! {
     "image/svg+xml": "icon.svg";
     "text/css": "console.css", "page.css";
     "text/javascript": "account.js", "api.js", "app.js", "charts.js", "chat.js", "cluster.js", "dialog.js",
-        "dom.js", "fleet.js", "logs.js", "markdown.js", "models.js", "overview.js", "sign-in.js", "totals.js", "widgets.js";
+        "dom.js", "fleet.js", "logs.js", "markdown.js", "model-form.js", "models.js", "overview.js", "sign-in.js", "totals.js", "widgets.js";
 };
 
 /// The page loads nothing from elsewhere, runs no script but its own, takes text only as text, and is in no frame.

@@ -73,6 +73,7 @@ const ROUTES: &[(Method, &str, Handler)] = routes! {
     POST "/console/models/rollout"  Admin   models::roll_out;
     POST "/console/models/scale"    Admin   models::scale;
     POST "/console/models/rollback" Admin   models::roll_back;
+    POST "/console/models/resume"   Admin   models::resume;
     POST "/console/models/restart"  Admin   models::restart;
     POST "/console/models/remove"   Admin   models::remove;
     GET  "/console/status"          Admin   fleet::show_status;

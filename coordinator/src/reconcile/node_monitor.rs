@@ -11,6 +11,7 @@ use helixflow_model::{
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
+use helixflow_policy::placement::engine_obstacles;
 use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs, PlacementPlan};
 use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{ClusterState, Command, Heat};
@@ -139,8 +140,11 @@ impl NodeMonitor {
     ) -> PlacementInputs {
         let shards = || reports.iter().flat_map(|(_, received)| &received.report.replicas);
         let has_ended = |shard: &&ShardReport| shard.rank.is_some_and(|rank| rank.awaits_generation);
+        let standby: Vec<_> =
+            reports.iter().map(|(id, received)| (id, received.report.standby.as_ref())).collect();
 
         PlacementInputs {
+            engine_obstacles: engine_obstacles(state, &standby),
             silences: leases.witnessed_silences(state, self.lease),
             loading: shards().filter_map(|shard| Some((shard.fence, shard.loading_for?))).collect(),
             ended_groups: shards().filter(has_ended).map(|shard| shard.fence).collect(),

@@ -1,7 +1,7 @@
 //! The audited admin calls, and an allowlist of their recorded arguments, so that no secret reaches the audit log.
 
 use helixflow_gateway::shorten;
-use helixflow_model::LaunchOptions;
+use helixflow_model::{ImageName, LaunchOptions};
 use helixflow_proto::v1::{self, WriteId};
 use prost::Message;
 use serde_json::{Value, json};
@@ -49,6 +49,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "RemoveModel", r: RemoveModelRequest => Action::new(json!({ "model": r.model, "version": r.version })).numbered(r.write);
     "SetTraffic", r: SetTrafficRequest => Action::new(json!({ "model": r.model, "version": r.version, "percent": r.percent })).numbered(r.write);
     "ApplyDeployments", r: ApplyDeploymentsRequest => apply_deployments(&r);
+    "EditDeployment", r: EditDeploymentRequest => edit_deployment(&r);
     "RollBackDeployment", r: RollBackDeploymentRequest => Action::new(json!({ "model": r.name }));
     "SetRecipe", r: SetRecipeRequest => Action::new(json!({ "recipe": shorten(&r.name, 64), "removed": r.recipe.is_none() }));
     "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_"), "force": r.force })).numbered(r.write);
@@ -134,6 +135,9 @@ fn apply_deployments(request: &v1::ApplyDeploymentsRequest) -> Action {
         if let Some(revision) = &launch.trust_remote_code {
             details["trust_remote_code"] = json!(shorten(revision, 64));
         }
+        if let Some(image) = &launch.image {
+            details["image"] = json!(image_name(image));
+        }
 
         details
     };
@@ -141,6 +145,39 @@ fn apply_deployments(request: &v1::ApplyDeploymentsRequest) -> Action {
     Action::new(
         json!({ "deployments": deployments, "count": request.deployments.len(), "prune": request.prune, "dry_run": request.dry_run }),
     )
+}
+
+/// Records the settings that an edit names, without what [`apply_deployments`] leaves out.
+fn edit_deployment(request: &v1::EditDeploymentRequest) -> Action {
+    let launch = LaunchOptions { engine_args: request.engine_args.clone(), ..LaunchOptions::default() };
+
+    let mut details = json!({
+        "name": shorten(&request.name, 128),
+        "model": shorten(request.model.split('?').next().unwrap_or_default(), 160),
+        "engine": shorten(&request.engine, 64),
+        "image": request.image.as_deref().map(image_name),
+        "engine_flags": shorten(&launch.flags().collect::<Vec<_>>().join(" "), 96),
+        "trust_remote_code": shorten(&request.trust_remote_code, 64),
+        "replicas": request.replicas,
+        "min_replicas": request.min_replicas,
+        "max_replicas": request.max_replicas,
+        "traffic": request.traffic,
+        "allow_downtime": request.allow_downtime.then_some(true),
+        "resume": request.resume.then_some(true),
+        "dry_run": request.dry_run,
+    });
+
+    if let Some(named) = details.as_object_mut() {
+        named.retain(|_, value| !value.is_null() && *value != "");
+    }
+
+    Action::new(details)
+}
+
+/// A text that is no image's name may be an address with a password.
+fn image_name(image: &str) -> String {
+    let is_name = image.is_empty() || ImageName::parse(image).is_ok();
+    if is_name { shorten(image, 200).to_string() } else { "invalid".to_owned() }
 }
 
 /// Returns the id of an access token that is given whole, or by that id.

@@ -8,6 +8,7 @@
 //! config   a node's `[[engines]]`, their secrets, and the arguments that they allow
 //! process  an engine's process or container, with its guard, its user and its log
 //! disk     the disk tier of the KV caches: its folders, its quotas and its erasure
+//! images   pulls the images that deployments name, and removes the old ones
 //! probe    asks an engine for its version, flags, architectures and parsers
 //! recipes  the settings that a family of models needs; pure
 //! plan     the engine that runs a model, its memory and its command line; pure
@@ -28,6 +29,7 @@ mod config;
 mod dialect;
 mod disk;
 mod error;
+mod images;
 mod plan;
 mod probe;
 mod process;
@@ -39,6 +41,7 @@ mod traffic;
 pub(crate) use check::assessment::{Assessment, Candidate};
 pub(crate) use check::trial::try_engines;
 pub(crate) use choice::bias::ban_tokens;
+pub(crate) use config::allowed_images::check_repositories;
 pub use config::{EngineConfig, RendererChoice, VersionArguments, VersionRange};
 pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;

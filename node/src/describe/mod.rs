@@ -5,6 +5,7 @@ mod adapter;
 mod inspect;
 mod pooling;
 mod shape;
+mod stored;
 mod traits;
 
 use std::path::Path;
@@ -21,6 +22,7 @@ use crate::weights::{
     ProgressReporter, SmallFiles, folder_id, manifest_sha256, run_on_thread,
 };
 use shape::ShapeError;
+pub(crate) use stored::describe_stored;
 
 /// A model that cannot be served.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use helixflow_actors::{RequestCounter, RequestEnd};
-use helixflow_proto::error::Reason;
+use helixflow_proto::error::{EngineFault, Reason};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{GenerateResponse, PrefillResponse, ShardEmbedResponse, ShardTranscribeResponse};
 use tokio::time::Instant;
@@ -86,6 +86,11 @@ impl OpenRequest {
 
     /// Only faults of the engine are failures: otherwise a client could roll a version back with invalid requests.
     fn end_with(&mut self, error: &Status) {
+        // A crash is judged by itself, since one tenant's request may have ended all the others.
+        if EngineFault::of(error).is_some_and(|fault| fault != EngineFault::Error) {
+            return self.end(None);
+        }
+
         self.end(match Reason::of(error).and_then(|name| name.parse().ok()) {
             Some(Reason::NoReplica | Reason::Internal) => Some(RequestEnd::Failed),
             Some(Reason::DeadlineExceeded) => Some(self.outcome_of_leaving()),
@@ -177,6 +182,18 @@ mod tests {
             counter.counts(),
             RequestCounts { succeeded: 1, failed: 3, abandoned: 1, ..Default::default() }
         );
+    }
+
+    #[test]
+    fn the_requests_that_a_crash_ends_do_not_count_towards_the_error_rate() {
+        let counter = Arc::new(RequestCounter::default());
+
+        for fault in [EngineFault::Crash, EngineFault::CrashOfAnother, EngineFault::Error] {
+            let error = fault.mark(status(Reason::NoReplica, ""));
+            assert!(OpenRequest::begin(Arc::clone(&counter)).follow::<()>(Err(error)).is_err());
+        }
+
+        assert_eq!(counter.counts(), RequestCounts { failed: 1, ..Default::default() });
     }
 
     #[tokio::test(start_paused = true)]

@@ -131,6 +131,7 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
         kv_cache_max_age_s: 60,
         sleep_timeout_s: Default::default(),
         weights_reserve_percent: Default::default(),
+        allowed_images: None,
         engine_user: None,
         require_gpus: None,
         network_interface: None,

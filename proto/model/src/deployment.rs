@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::launch_options::joined_flag;
 use crate::{
-    Capabilities, GpuRequest, KvCacheOptions, LaunchOptions, LoraLimits, ModelId, ModelSpec, ModelTask,
-    NodeLabels, ParallelismRequest, PrefillScaling, Quantization, Region, TenantId, check_labels,
+    Capabilities, GpuRequest, ImageName, KvCacheOptions, LaunchOptions, LoraLimits, ModelId, ModelSpec,
+    ModelTask, NodeLabels, ParallelismRequest, PrefillScaling, Quantization, Region, TenantId, check_labels,
 };
 
 const MAX_MODEL_BYTES: usize = 4096;
@@ -174,6 +175,9 @@ impl DeploymentSpec {
 
         let problem = "the arguments are for an attached engine: name it in `engine`";
         require(engine.is_some() || launch.engine_args.is_empty(), "engine_args", problem)?;
+        let problem = "the image is for an attached engine: name it in `engine`";
+        require(engine.is_some() || launch.image.is_none(), "image", problem)?;
+
         if let Some(key) = parallelism.first_key() {
             let problem =
                 format!("the parallel sizes decide it beside `{key}`: write tensor_parallel_size instead");
@@ -292,6 +296,10 @@ impl DeploymentSpec {
             require(name.as_ref().is_none_or(|name| is_text(name, 64)), key, "use a name of 1 to 64 bytes")?;
         }
 
+        if let Some(Err(error)) = launch.image.as_deref().map(ImageName::parse) {
+            return Err(InvalidSetting::new("image", error.to_string()));
+        }
+
         check_argument_sizes("engine_args", &launch.engine_args)?;
         let is_revision = |text: &String| {
             matches!(text.len(), 40 | 64)
@@ -345,6 +353,12 @@ fn check_engine_args(key: &'static str, arguments: &[String]) -> Result<(), Inva
         ));
     }
 
+    for argument in arguments {
+        if let Some(flag) = joined_flag(argument) {
+            return invalid(format!("{argument:?} is several arguments: make {flag} an item of its own"));
+        }
+    }
+
     match launch.engine_args.first().filter(|first| !first.starts_with('-')) {
         Some(first) => invalid(format!("{first:?} is not a flag: begin with one, such as --{first}")),
         None => Ok(()),
@@ -384,6 +398,16 @@ mod tests {
         let spec = with_arguments(&["--a=1 2", "--b", "-1", "-c", "text", "--", "-", "-0.5"]);
         assert_eq!(spec.check(), Ok(()));
         assert_eq!(spec.template.launch.flags().collect::<Vec<_>>(), ["--a", "--b", "-c", "--", "-"]);
+    }
+
+    #[test]
+    fn two_flags_in_one_item_are_refused_unless_one_is_in_a_json_string() {
+        for joined in ["--block-size=128 --enforce-eager", r#"--a={"b": 1} --enforce-eager"#] {
+            let error = with_arguments(&[joined]).check().unwrap_err();
+            assert!(error.problem.ends_with("make --enforce-eager an item of its own"), "{error}");
+        }
+
+        assert_eq!(with_arguments(&[r#"--a={"b": "say \" --c"}"#]).check(), Ok(()));
     }
 
     #[test]

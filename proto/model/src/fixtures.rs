@@ -82,6 +82,7 @@ impl ShardReport {
             awaits_member: false,
             changed_settings: Vec::new(),
             lacks_disk_tier: false,
+            engine_version: None,
             decode: None,
             reasoning_efforts: None,
         }

@@ -32,6 +32,9 @@ pub struct LaunchOptions {
     /// The tiers of the KV cache below the GPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kv_cache: Option<KvCacheOptions>,
+    /// The container image of the engine, in place of the one in a node's configuration. A version has it with its digest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
 }
 
 impl LaunchOptions {
@@ -72,4 +75,24 @@ impl LaunchOptions {
         });
         flags.filter_map(|flag| flag.split('=').next())
     }
+}
+
+/// Returns a second flag within one argument, as in `--block-size=128 --enforce-eager`. The strings of a JSON value may contain anything.
+pub(crate) fn joined_flag(argument: &str) -> Option<&str> {
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+
+    for (index, character) in argument.char_indices() {
+        match character {
+            _ if is_escaped => is_escaped = false,
+            '\\' => is_escaped = is_in_string,
+            '"' => is_in_string = !is_in_string,
+            ' ' | ',' if !is_in_string && argument[index + 1..].starts_with("--") => {
+                return argument[index + 1..].split([' ', '=', ',']).next();
+            }
+            _ => {}
+        }
+    }
+
+    None
 }

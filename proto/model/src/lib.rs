@@ -8,13 +8,16 @@ mod backoff;
 mod cache_report;
 mod deployment;
 mod deprecated;
+mod engine_verdict;
 mod engine_version;
 mod features;
 mod fixtures;
 mod gpu_finding;
+mod gpu_names;
 mod gpu_request;
 mod gpu_sizing;
 mod handover;
+mod image_name;
 mod inspected_model;
 mod inventory;
 mod kv_cache;
@@ -28,6 +31,7 @@ mod prefill;
 mod priority;
 mod recipe;
 mod recipe_chat;
+mod recipe_slips;
 mod region_status;
 mod repetition;
 mod report;
@@ -50,13 +54,16 @@ pub use deprecated::{
     Duty, LegacyArchitecture as Architecture, Parallelism, ReplicaAssignment, ReplicaPhase, ReplicaReport,
     Sensed,
 };
+pub use engine_verdict::{EngineFitness, EngineVerdict, VersionCheck};
 pub use engine_version::EngineVersion;
 pub use features::{Capabilities, Conflict, Feature};
 pub use gpu_finding::{GpuCause, GpuCauseKind, GpuFinding};
+pub use gpu_names::is_gpu;
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
 pub use gpu_sizing::{AdapterLayout, CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
 pub use handover::HandoverProgress;
 pub use helixflow_base::*;
+pub use image_name::{ImageName, InvalidImageName};
 pub use inspected_model::InspectedModel;
 pub use inventory::{
     EngineGpus, EngineProfile, GpuScaling, GpuUse, InventoryGpu, NodeInventory, NodeLabels, WeightFormat,
@@ -76,8 +83,8 @@ pub use recipe_chat::RecipeChat;
 pub use region_status::RegionStatus;
 pub use repetition::RepetitionDetector;
 pub use report::{
-    CertificateValidity, DataRankReport, DecodeSample, EngineCrashes, FailedAttempts, GpuAssessment,
-    GpuReport, NodeReport, ProcessReport, RankReport, RequestCounts, ShardReport,
+    CertificateValidity, DataRankReport, DecodeSample, EngineCrash, EngineCrashes, FailedAttempts,
+    GpuAssessment, GpuReport, NodeReport, ProcessReport, RankReport, RequestCounts, ShardReport,
 };
 pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use shape::{ParallelismRequest, ReplicaShape};

@@ -207,6 +207,9 @@ pub struct ShardReport {
     /// Whether the engine runs without the disk tier of its deployment, because that disk had failed at its start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk_tier: bool,
+    /// The version that its attached engine reports, such as `0.36.0`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine_version: Option<String>,
     /// The latest speed of an attached engine, which the leader compares with that of the version's other replicas.
     #[serde(skip)]
     pub decode: Option<DecodeSample>,
@@ -291,6 +294,24 @@ pub struct EngineCrashes {
     pub last_age: Duration,
     /// The error of the last crash. It names only the type of an engine's own error, whose text may quote a prompt.
     pub last_error: String,
+    /// The latest of the crashes that the engine itself may have caused, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub latest: Vec<EngineCrash>,
+}
+
+/// One crash of an engine, by which the leader judges a rollout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineCrash {
+    /// The number of the crash among all that this process of the node has seen.
+    pub number: u32,
+    /// The version of the model.
+    pub version: String,
+    /// The log index of the replica's assignment, which tells an earlier rollout of the version from the present one.
+    pub epoch: Epoch,
+    /// The age of the crash when the report was made.
+    pub age: Duration,
+    /// The other node of its group that has caused it.
+    pub blamed: Option<NodeId>,
 }
 
 impl EngineCrashes {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Bytes, GpuId, ModelId, ModelSpec, NodeId, Permille};
+use crate::{Bytes, EngineVerdict, GpuId, ModelId, ModelSpec, NodeId, Permille};
 
 /// Short identity of a model's weights: the first 64 bits of their SHA-256. It guides preferences, and never replaces a checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,6 +33,9 @@ pub struct StandbyReport {
     pub sleepers: Vec<Sleeper>,
     /// The host memory that is left for further sleepers.
     pub free_sleep_memory: Bytes,
+    /// The node's verdicts on the versions that it could get; `None` from a node before 0.1.6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine_verdicts: Option<Vec<EngineVerdict>>,
 }
 
 /// A download of weights for which the node has no replica yet.

@@ -200,6 +200,7 @@ impl From<LaunchOptions> for v1::LaunchOptions {
             is_prefill,
             trust_remote_code,
             kv_cache,
+            image,
         }: LaunchOptions,
     ) -> Self {
         Self {
@@ -207,6 +208,7 @@ impl From<LaunchOptions> for v1::LaunchOptions {
             tool_call_parser: tool_call_parser.unwrap_or_default(),
             reasoning_parser: reasoning_parser.unwrap_or_default(),
             trust_remote_code: trust_remote_code.unwrap_or_default(),
+            image: image.unwrap_or_default(),
             kv_cache: kv_cache.map(|KvCacheOptions { host, disk }| v1::KvCacheOptions {
                 host_bytes: host.map(|size| size.0),
                 disk_bytes: disk.map(|size| size.0),
@@ -242,6 +244,7 @@ impl From<v1::LaunchOptions> for LaunchOptions {
             is_prefill,
             trust_remote_code,
             kv_cache,
+            image,
         }: v1::LaunchOptions,
     ) -> Self {
         Self {
@@ -249,6 +252,7 @@ impl From<v1::LaunchOptions> for LaunchOptions {
             tool_call_parser: given(tool_call_parser),
             reasoning_parser: given(reasoning_parser),
             trust_remote_code: given(trust_remote_code),
+            image: given(image),
             kv_cache: kv_cache.map(|wire| KvCacheOptions {
                 host: wire.host_bytes.map(Bytes),
                 disk: wire.disk_bytes.map(Bytes),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use helixflow_model::{
     AdapterFailure, AdapterLoad, Bytes, CacheLosses, CacheReport, CertificateValidity, DataRankReport,
-    DecodeSample, EngineCrashes, Epoch, Eviction, FailedAttempts, GpuReport, HandoverProgress, KvPeer,
-    LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, ProcessReport, PromptPrefix,
+    DecodeSample, EngineCrash, EngineCrashes, Epoch, Eviction, FailedAttempts, GpuReport, HandoverProgress,
+    KvPeer, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, ProcessReport, PromptPrefix,
     RankReport, RecipeChat, Region, ReplicaShape, RequestCounts, ShardPhase, ShardReport, TierReport,
     UsedPrefix, WeightsId, Zone,
 };
@@ -66,6 +66,7 @@ impl From<EngineCrashes> for v1::EngineCrashes {
             first_age_ms: millis(crashes.first_age),
             last_age_ms: millis(crashes.last_age),
             last_error: crashes.last_error,
+            latest: crashes.latest.into_iter().map(Into::into).collect(),
         }
     }
 }
@@ -80,7 +81,26 @@ impl TryFrom<v1::EngineCrashes> for EngineCrashes {
             first_age: Duration::from_millis(wire.first_age_ms),
             last_age: Duration::from_millis(wire.last_age_ms),
             last_error: wire.last_error,
+            latest: wire.latest.into_iter().map(Into::into).collect(),
         })
+    }
+}
+
+impl From<EngineCrash> for v1::EngineCrash {
+    fn from(EngineCrash { number, version, epoch, age, blamed }: EngineCrash) -> Self {
+        Self { number, version, epoch: epoch.0, age_ms: millis(age), blamed: blamed.map(|node| node.0) }
+    }
+}
+
+impl From<v1::EngineCrash> for EngineCrash {
+    fn from(v1::EngineCrash { number, version, epoch, age_ms, blamed }: v1::EngineCrash) -> Self {
+        Self {
+            number,
+            version,
+            epoch: Epoch(epoch),
+            age: Duration::from_millis(age_ms),
+            blamed: blamed.map(NodeId),
+        }
     }
 }
 
@@ -107,6 +127,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             awaits_member: report.awaits_member,
             changed_settings: report.changed_settings,
             lacks_disk_tier: report.lacks_disk_tier,
+            engine_version: report.engine_version.unwrap_or_default(),
             decode: report.decode.map(Into::into),
             reasoning_efforts: report.reasoning_efforts.map(|levels| v1::ReasoningEfforts { levels }),
             adapter_loads: report
@@ -149,6 +170,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             awaits_member: wire.awaits_member,
             changed_settings: wire.changed_settings,
             lacks_disk_tier: wire.lacks_disk_tier,
+            engine_version: Some(wire.engine_version).filter(|version| !version.is_empty()),
             decode: wire.decode.map(Into::into),
             reasoning_efforts: wire
                 .reasoning_efforts
@@ -392,6 +414,13 @@ mod tests {
             zone: None,
             process: ProcessReport { started_unix_ms: 5, disk_free_bytes: Some(6), clock_unix_ms: Some(9) },
             crashes: vec![EngineCrashes {
+                latest: vec![EngineCrash {
+                    number: 3,
+                    version: "1".to_owned(),
+                    epoch: Epoch(4),
+                    age: Duration::from_secs(5),
+                    blamed: Some(NodeId(6)),
+                }],
                 model: ModelId::new("m").expect("a valid name"),
                 count: 3,
                 first_age: Duration::from_secs(60),
@@ -408,6 +437,12 @@ mod tests {
             gpus: Vec::new(),
             power: Some(power()),
             standby: Some(StandbyReport {
+                engine_verdicts: Some(vec![helixflow_model::EngineVerdict {
+                    model: ModelId::new("m").expect("a valid name"),
+                    version: "1".to_owned(),
+                    fitness: helixflow_model::EngineFitness::Unfit,
+                    detail: "no such flag".to_owned(),
+                }]),
                 weights: [WeightsId(7)].into(),
                 prefetches: vec![Prefetch {
                     weights: WeightsId(8),
@@ -440,6 +475,7 @@ mod tests {
                 awaits_member: true,
                 changed_settings: vec!["command".to_owned()],
                 lacks_disk_tier: true,
+                engine_version: Some("0.36.0".to_owned()),
                 decode: Some(DecodeSample { sequences: 3, context_tokens: 4, token_micros: 5 }),
                 reasoning_efforts: Some(vec!["low".to_owned(), "max".to_owned()]),
                 adapter_loads: Some(vec![AdapterLoad {

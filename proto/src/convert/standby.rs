@@ -1,8 +1,8 @@
 //! Cached weights, sleeping engines, and the adapters that nodes load.
 
 use helixflow_model::{
-    AdapterWeights, Bytes, FolderFile, ModelId, NodeId, Permille, Prefetch, PrefetchPhase, Sleeper,
-    StandbyReport, WeightsId,
+    AdapterWeights, Bytes, EngineFitness, EngineVerdict, FolderFile, ModelId, NodeId, Permille, Prefetch,
+    PrefetchPhase, Sleeper, StandbyReport, WeightsId,
 };
 
 use super::InvalidMessage;
@@ -11,6 +11,7 @@ use crate::v1;
 
 convert_enums! {
     PrefetchPhase = PrefetchPhase, "phase": Running = Running, Done = Done, Failed = Failed;
+    EngineFitness = EngineFitness, "fitness": Pending = Pending, Fit = Fit, Unfit = Unfit;
 }
 
 impl From<Prefetch> for v1::Prefetch {
@@ -21,6 +22,25 @@ impl From<Prefetch> for v1::Prefetch {
             phase: v1::PrefetchPhase::from(phase).into(),
             detail,
         }
+    }
+}
+
+impl From<EngineVerdict> for v1::EngineVerdict {
+    fn from(EngineVerdict { model, version, fitness, detail }: EngineVerdict) -> Self {
+        Self { model: model.to_string(), version, fitness: v1::EngineFitness::from(fitness).into(), detail }
+    }
+}
+
+impl TryFrom<v1::EngineVerdict> for EngineVerdict {
+    type Error = InvalidMessage;
+
+    fn try_from(wire: v1::EngineVerdict) -> Result<Self, InvalidMessage> {
+        Ok(Self {
+            fitness: wire.fitness().try_into()?,
+            model: ModelId::new(wire.model).map_err(|error| InvalidMessage::new("model", error))?,
+            version: wire.version,
+            detail: wire.detail,
+        })
     }
 }
 
@@ -40,6 +60,9 @@ impl From<StandbyReport> for v1::StandbyReport {
             prefetches: report.prefetches.into_iter().map(Into::into).collect(),
             sleepers: report.sleepers.into_iter().map(sleeper).collect(),
             free_sleep_bytes: report.free_sleep_memory.0,
+            engine_verdicts: report.engine_verdicts.map(|verdicts| v1::EngineVerdicts {
+                verdicts: verdicts.into_iter().map(Into::into).collect(),
+            }),
         }
     }
 }
@@ -69,7 +92,10 @@ impl TryFrom<v1::StandbyReport> for StandbyReport {
             })
         };
 
+        let verdicts = |wire: v1::EngineVerdicts| wire.verdicts.into_iter().map(TryInto::try_into).collect();
+
         Ok(Self {
+            engine_verdicts: wire.engine_verdicts.map(verdicts).transpose()?,
             weights: wire.weights.into_iter().map(WeightsId).collect(),
             prefetches: wire.prefetches.into_iter().map(prefetch).collect::<Result<_, InvalidMessage>>()?,
             sleepers: wire.sleepers.into_iter().map(sleeper).collect::<Result<_, InvalidMessage>>()?,

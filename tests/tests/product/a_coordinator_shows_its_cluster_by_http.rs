@@ -45,7 +45,7 @@ fn the_page_and_its_files_may_load_and_run_nothing_else() -> Result<()> {
 
     checked.sort();
     checked.dedup();
-    assert_eq!(checked.len(), 20, "{checked:?}");
+    assert_eq!(checked.len(), 21, "{checked:?}");
 
     Ok(())
 }

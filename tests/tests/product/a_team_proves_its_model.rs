@@ -364,7 +364,12 @@ fn a_version_whose_tool_calls_break_is_rolled_back_once_the_deployment_opts_in()
             .is_ok_and(|events| events.contains("-1008-gpus-1-vllm broke the tool calls of"))
     })?;
 
-    stdout_of(team.apply(1000, json!({ "gpus": 1 }), &[])?)?;
+    // Without the opt-in, the version keeps serving, and the command that waits for it says so.
+    check_refusal(
+        &team.apply(1000, json!({ "gpus": 1 }), &["--wait"])?,
+        1,
+        &[reason, "helixflow model rollback m"],
+    )?;
     cluster.wait_for("a warning", |cluster| {
         cluster.status().is_ok_and(|status| status["warnings"].to_string().contains("model rollback m"))
     })?;

@@ -232,10 +232,8 @@ fn each_form_of_a_name_is_added_rolled_out_and_requested() -> Result<()> {
     hub.state().requests.clear();
     succeed(&["model", "add", REPO, "--name=by-url", "--context=64", "--replicas=0"])?;
     let requests = hub.state().requests.clone();
-    assert!(
-        !requests.is_empty() && requests.iter().all(|request| !request.contains("/main")),
-        "{requests:?}"
-    );
+    assert_eq!(requests, [""; 0], "the node has the files of the deployed commit");
+
     Ok(())
 }
 

@@ -118,6 +118,7 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
         kv_cache_max_age_s: 60,
         sleep_timeout_s: Default::default(),
         weights_reserve_percent: Default::default(),
+        allowed_images: None,
         engine_user: None,
         require_gpus: None,
         network_interface: None,

@@ -125,6 +125,12 @@ fn a_new_family_gets_tool_calls_through_a_recipe_file_that_restarts_nothing() ->
         &["harbour.toml", "tool_call_parser"],
     )?;
     check_refusal(&add_recipe(&fleet, &RECIPE.replace("size=128", "size 128"))?, 1, &["--flag=value"])?;
+    let joined = RECIPE.replace("size=128", "size=128 --enforce-eager");
+    check_refusal(&add_recipe(&fleet, &joined)?, 1, &["--enforce-eager an item of its own"])?;
+
+    let doubted = add_recipe(&fleet, &format!("{RECIPE}gpus = [\"hoper\"]\n"))?;
+    assert!(stderr_of(&doubted).contains("warning: gpus: \"hoper\" matches no known GPU"), "{doubted:?}");
+
     stdout_of(add_recipe(&fleet, &format!("\u{feff}{}", RECIPE.replace('\n', "\r\n")))?)?;
     assert!(
         stdout_of(add_recipe(&fleet, &output_of(&fleet, &["recipe", "show", "harbour"])?)?)?

@@ -25,7 +25,7 @@ const TABLE: [(Caller, &str, &[&str]); 6] = [
     (Caller::Admin, "GET", &["models", "logs", "status", "history", "events", "batches", "tenants", "people"]),
     (Caller::Admin, "POST", &[
         "models/add", "models/rollout", "models/scale", "models/rollback", "models/remove", "nodes/drain", "nodes/uncordon",
-        "models/restart", "batches/cancel", "tenants/quota", "people/revoke",
+        "models/restart", "models/resume", "batches/cancel", "tenants/quota", "people/revoke",
     ]),
     (Caller::Member, "GET", &["me", "keys", "usage", "agents"]),
     // The last one ends the sign-ins.
@@ -33,7 +33,13 @@ const TABLE: [(Caller, &str, &[&str]); 6] = [
 ];
 
 /// Calls a coordinator's HTTP API, and returns the status and the JSON of its answer.
-fn call(api: &str, route: &str, secret: &str, headers: &str, body: &Value) -> Result<(u16, Value)> {
+pub(crate) fn call(
+    api: &str,
+    route: &str,
+    secret: &str,
+    headers: &str,
+    body: &Value,
+) -> Result<(u16, Value)> {
     let host = if headers.starts_with("Host:") { String::new() } else { format!("Host: {api}\r\n") };
     let authorization =
         if secret.is_empty() { String::new() } else { format!("Authorization: Bearer {secret}\r\n") };
@@ -59,7 +65,7 @@ fn link(cluster: &TestCluster, name: &str, role: &str) -> Result<String> {
     Ok(link.trim().split_once("/#link=").context("a link")?.1.to_owned())
 }
 
-fn sign_in(cluster: &TestCluster, name: &str, role: &str) -> Result<String> {
+pub(crate) fn sign_in(cluster: &TestCluster, name: &str, role: &str) -> Result<String> {
     let (_, answer) = call(
         &api(cluster, 1)?,
         "POST /console/sign-in",

@@ -98,6 +98,7 @@ impl SimulatedLeader {
 
         let template = ReplicaTemplate { model: name.to_string(), ..ReplicaTemplate::default() };
         let change = DeploymentChange {
+            options: Default::default(),
             expected: self.state.deployments().get(name).map_or(Epoch(0), |deployment| deployment.changed),
             spec: DeploymentSpec { template, replicas, autoscaling, ..DeploymentSpec::default() },
             version: TargetVersion::Described { spec: Box::new(model), chunks: Vec::new() },

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context, anyhow, ensure};
+use helixflow_coordinator::deployment_keys::DeploymentEntry;
 use helixflow_model::{InvalidSetting, PowerScope};
 use helixflow_proto::convert::deployment_from_wire;
 use helixflow_proto::v1::Deployment;
@@ -11,7 +12,6 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_saphyr::Spanned;
 
-use super::entry::Entry;
 use crate::commands::power::Watts;
 
 /// The size of the largest file.
@@ -27,7 +27,7 @@ const MAPPING_ADVICE: &str = "indent its keys below it, or write {} for the defa
 #[serde(deny_unknown_fields, expecting = "the key `deployments`")]
 struct Document {
     /// `None` is an error, so that `--prune` with a truncated file does not remove every model.
-    deployments: Option<BTreeMap<String, Option<Entry>>>,
+    deployments: Option<BTreeMap<String, Option<DeploymentEntry>>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     power_budgets: Option<BTreeMap<String, Watts>>,
 }

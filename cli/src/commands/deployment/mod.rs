@@ -1,16 +1,14 @@
 //! `helixflow apply` and `helixflow export`: deployments from and to a file.
 
-mod entry;
 pub(crate) mod file;
-mod kv_cache;
 pub(crate) mod report;
-mod scalar;
 pub(crate) mod wait;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::ValueHint;
@@ -18,7 +16,7 @@ use helixflow_client::{Client, ClientError};
 use helixflow_env::config::expand_path;
 use helixflow_model::Quantization;
 use helixflow_proto::compatibility::outdated;
-use helixflow_proto::error::invalid_field;
+use helixflow_proto::error::{awaits_pull, invalid_field};
 use helixflow_proto::v1::{ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
 use serde_json::json;
 use tonic::Code;
@@ -28,6 +26,9 @@ use crate::commands::model::find_local;
 use crate::commands::{plan, power};
 use crate::context::endpoint::Target;
 use crate::output::terminal;
+
+/// The pause before a change is sent again. The node itself holds each call for a while.
+const PULL_POLL: Duration = Duration::from_secs(1);
 
 /// Options of `apply`.
 #[derive(Debug, clap::Args)]
@@ -138,7 +139,9 @@ async fn send(
 
     for mut deployment in file.deployments.iter().cloned() {
         match find_local(&deployment.model, folder, Quantization::from_name(&deployment.quantization)).await {
-            Ok(local) => request.local_models.extend(local.map(|local| local.attach_to(&mut deployment))),
+            Ok(local) => request
+                .local_models
+                .extend(local.map(|local| local.attach_to(&deployment.name, &mut deployment.model))),
             // The cluster needs no file to keep a version, so an export can be applied on any machine.
             Err(_) if known.iter().any(|deployed| has_same_template(deployed, &deployment)) => {}
             Err(error) => {
@@ -156,18 +159,36 @@ async fn send(
         None => error.into(),
     };
     if args.dry_run || budgets.is_empty() {
-        return client.apply_deployments(request).await.map_err(located);
+        return after_pull(|| client.apply_deployments(request.clone())).await.map_err(located);
     }
 
     // The budgets must hold before a replica is placed, and stay as they are if the deployments are refused.
-    client
-        .apply_deployments(ApplyDeploymentsRequest { dry_run: true, ..request.clone() })
-        .await
-        .map_err(located)?;
+    let dry_run = ApplyDeploymentsRequest { dry_run: true, ..request.clone() };
+    after_pull(|| client.apply_deployments(dry_run.clone())).await.map_err(located)?;
 
     client.set_power_budgets(budgets.clone()).await.map_err(with_upgrade_advice)?;
-    let applied = client.apply_deployments(request).await;
+    let applied = after_pull(|| client.apply_deployments(request.clone())).await;
     applied.context("the power budgets are set, but the deployments are not: apply the file again")
+}
+
+/// Repeats a change while a node pulls its image. The node ends a pull that takes too long.
+pub(crate) async fn after_pull<Call: Future<Output = Result<ApplyDeploymentsResponse, ClientError>>>(
+    change: impl Fn() -> Call,
+) -> Result<ApplyDeploymentsResponse, ClientError> {
+    let mut shown = String::new();
+
+    loop {
+        let answer = change().await;
+        let pull = answer.as_ref().err().and_then(ClientError::status).filter(|status| awaits_pull(status));
+        let Some(pull) = pull else { return answer };
+
+        if pull.message() != shown {
+            pull.message().clone_into(&mut shown);
+            terminal::message(format_args!("{}; nothing has changed yet", terminal::escape(&shown)));
+        }
+
+        tokio::time::sleep(PULL_POLL).await;
+    }
 }
 
 /// Returns the budgets that the file changes, with 0 watts for those that it removes.

@@ -1,12 +1,10 @@
 //! Describes what applying deployments changes, and the state of rollouts.
 
-use std::collections::BTreeSet;
-
+use helixflow_coordinator::deployment_keys::{DeploymentEntry, diff_lines};
 use helixflow_model::Bytes;
 use helixflow_proto::v1::{AppliedDeployment, DeploymentStatus, MemoryEstimate, RolloutPhase, Tuning};
 use serde_json::{Value, json};
 
-use super::entry::Entry;
 use crate::output::terminal;
 
 /// Effect of a request on a deployment.
@@ -19,30 +17,29 @@ pub(crate) fn action(applied: &AppliedDeployment) -> &'static str {
     }
 }
 
-/// Returns each key that differs, with its values before and after.
-fn differences(applied: &AppliedDeployment) -> Vec<(String, Option<String>, Option<String>)> {
-    let [before, after] = [&applied.before, &applied.after]
-        .map(|side| side.clone().map(|spec| Entry::from(spec).values()).unwrap_or_default());
-    let keys: BTreeSet<&String> =
-        before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key)).collect();
-    keys.into_iter().map(|key| (key.clone(), before.get(key).cloned(), after.get(key).cloned())).collect()
-}
-
 /// Renders a line for the deployment, and a diff of its keys below it.
 pub(super) fn render(applied: &AppliedDeployment) -> String {
     let AppliedDeployment { name, version_before: old, version_after: new, .. } = applied;
     let is_rollout = !old.is_empty() && !new.is_empty() && old != new;
     let rollout = if is_rollout { format!(": version {new} replaces version {old}") } else { String::new() };
-    let lines = differences(applied).into_iter().flat_map(|(key, before, after)| {
-        [before.map(|value| format!("  - {key}: {value}")), after.map(|value| format!("  + {key}: {value}"))]
-    });
+
     let title = format!("{name} {}{rollout}", action(applied));
-    std::iter::once(title).chain(lines.flatten()).collect::<Vec<_>>().join("\n")
+    let diff = diff_lines(applied).into_iter().map(|line| format!("  {line}"));
+    let dropped = applied.dropped.iter().map(|setting| format!("  dropped {setting}"));
+
+    std::iter::once(title).chain(diff).chain(dropped).collect::<Vec<_>>().join("\n")
+}
+
+/// Prints what an edit changes in a served model, and what it drops, to standard error.
+pub(crate) fn print_changes(applied: &AppliedDeployment) {
+    if action(applied) == "changed" {
+        terminal::message(render(applied));
+    }
 }
 
 pub(super) fn to_json(applied: &AppliedDeployment) -> Value {
     let side = |deployment: &Option<_>, version: &str| {
-        deployment.clone().map(|spec: helixflow_proto::v1::Deployment| json!({ "version": version, "settings": Entry::from(spec) }))
+        deployment.clone().map(|spec: helixflow_proto::v1::Deployment| json!({ "version": version, "settings": DeploymentEntry::from(spec) }))
     };
     json!({
         "name": applied.name,
@@ -142,6 +139,7 @@ pub(crate) fn is_stopped(status: &DeploymentStatus) -> bool {
 pub(super) fn activity(status: &DeploymentStatus) -> &'static str {
     match status.rollout() {
         _ if is_stopped(status) => "the model is stopped",
+        _ if !status.halt_reason.is_empty() => "halted after a crash",
         RolloutPhase::Canary if status.is_settled => "canary is paused",
         RolloutPhase::Canary if status.ready_replicas > 0 => "observing the canary",
         RolloutPhase::Canary => "starting the canary",

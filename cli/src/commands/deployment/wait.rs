@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use helixflow_client::Client;
-use helixflow_proto::v1::{DeploymentStatus, RolloutPhase};
+use helixflow_proto::v1::{Deployment, DeploymentStatus, RolloutPhase};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::report::{activity, is_stopped};
@@ -23,7 +23,7 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS: &str = "{prefix} {msg:24} [{bar:30}] {pos}/{len}";
 const CONTINUES: &str = "the cluster continues, and `helixflow model list` shows how far it is";
 
-/// Waits until the deployments have settled at these versions, by their names. Fails if one is rolled back or cannot be placed.
+/// Waits until the deployments have settled at these versions, by their names. Fails if one crashes, fails its checks or cannot be placed.
 pub(crate) async fn until_settled(
     client: &Client,
     versions: BTreeMap<String, String>,
@@ -63,8 +63,7 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
 
                 let open: Vec<_> = awaited.iter().copied().filter(|status| !status.is_settled).collect();
                 let Some(first) = open.first() else {
-                    awaited.into_iter().for_each(warn_of_regression);
-                    return Ok(());
+                    return awaited.into_iter().try_for_each(check_regression);
                 };
 
                 if open.iter().any(|status| status.obstacle.is_empty()) {
@@ -87,19 +86,31 @@ async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Re
     }
 }
 
-fn warn_of_regression(DeploymentStatus { deployment, regression, .. }: &DeploymentStatus) {
-    if let Some(deployment) = deployment.as_ref().filter(|_| !regression.is_empty()) {
-        terminal::message(format_args!("warning: {} {}", deployment.name, terminal::escape(regression)));
-    }
+fn check_regression(
+    DeploymentStatus { deployment, regression, .. }: &DeploymentStatus,
+) -> anyhow::Result<()> {
+    let Some(Deployment { name, .. }) = deployment.as_ref().filter(|_| !regression.is_empty()) else {
+        return Ok(());
+    };
+
+    bail!(
+        "{name} {regression}\nThat version keeps serving. Return to the one before with `helixflow model rollback {name}`"
+    )
 }
 
-/// Returns the status of a deployment that still has this version.
+/// Returns the status of a deployment that still has this version, and whose rollout goes on.
 fn find<'a>(all: &'a [DeploymentStatus], name: &str, version: &str) -> anyhow::Result<&'a DeploymentStatus> {
     let status = all
         .iter()
         .find(|status| status.deployment.as_ref().is_some_and(|deployment| deployment.name == name));
     let status = status.with_context(|| format!("{name} was removed meanwhile"))?;
     match status {
+        DeploymentStatus { version: now, halt_reason, .. } if now == version && !halt_reason.is_empty() => {
+            bail!(
+                "the rollout of {name} is halted, because {halt_reason}\nRead `helixflow logs {name}`. Then return with \
+             `helixflow model rollback {name}`, or go on with `helixflow model resume {name}`"
+            )
+        }
         DeploymentStatus { version: now, .. } if now == version => Ok(status),
         DeploymentStatus { version: now, rollback_reason, .. } if rollback_reason.is_empty() => {
             bail!("{name} was changed to version {now} meanwhile")
@@ -115,11 +126,15 @@ fn describe_blocked(status: &DeploymentStatus) -> String {
     match status.rollout() {
         _ if is_stopped(status) => status.obstacle.clone(),
         RolloutPhase::Unspecified | RolloutPhase::Finishing => status.obstacle.clone(),
+        _ if status.obstacle.contains("\nnode-") => format!(
+            "{}\nThe rollout goes on once those nodes can run it. `helixflow model rollback {name}` ends it",
+            status.obstacle
+        ),
         _ if status.obstacle.contains(" waits for the adapter ") => {
             format!("{}\nThe rollout goes on once the adapter loads, or is removed", status.obstacle)
         }
         _ => format!(
-            "{}\nThe rollout waits. Free some GPUs, raise max_unavailable to let more old \
+            "{}\nThe rollout waits. Free some GPUs, raise max_unavailable or use --allow-downtime to let more old \
              replicas stop first, or end it with `helixflow model rollback {name}`",
             status.obstacle
         ),

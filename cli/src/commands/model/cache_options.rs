@@ -2,7 +2,7 @@
 
 use bytesize::ByteSize;
 use helixflow_model::Bytes;
-use helixflow_proto::v1::{AppliedDeployment, CacheProposal, Deployment};
+use helixflow_proto::v1::{AppliedDeployment, CacheProposal, HostTierEdit};
 
 use crate::output::terminal;
 
@@ -25,15 +25,14 @@ impl HostTier {
                 .map_err(|_| "use auto, off, or a size such as 200GiB"),
         }
     }
+}
 
-    /// Blocks reach the disk tier through the host tier, so `off` removes both.
-    pub(super) fn apply_to(self, deployment: &mut Deployment) {
-        let tiers = &mut deployment.launch.get_or_insert_default().kv_cache;
-
-        match self {
-            Self::Off => *tiers = None,
-            Self::Automatic => tiers.get_or_insert_default().host_bytes = None,
-            Self::Size(bytes) => tiers.get_or_insert_default().host_bytes = Some(bytes),
+impl From<HostTier> for HostTierEdit {
+    fn from(tier: HostTier) -> Self {
+        match tier {
+            HostTier::Off => Self { is_off: true, host_bytes: None },
+            HostTier::Automatic => Self { is_off: false, host_bytes: None },
+            HostTier::Size(bytes) => Self { is_off: false, host_bytes: Some(bytes) },
         }
     }
 }

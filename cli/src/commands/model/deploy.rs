@@ -1,4 +1,4 @@
-//! `helixflow model add`, `rollout` and `rollback`: short forms that change one deployment, which keeps what their options do not name.
+//! `helixflow model add`, `rollout`, `resume` and `rollback`: each sends one edit, which the coordinator applies to the deployment.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -7,15 +7,16 @@ use anyhow::{Context, anyhow};
 use clap::ValueHint;
 use helixflow_client::{Client, ClientError};
 use helixflow_model::{GpuRequest, ModelId, Quantization};
-use helixflow_node::weights::HubName;
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
+use helixflow_proto::v1::{
+    AppliedDeployment, ApplyDeploymentsResponse, Deployment, EditDeploymentRequest, EditKind,
+};
 
 use super::cache_options::describe_proposals;
 use super::engine_options::EngineOptions;
 use super::scale::LimitArgs;
 use super::source::{FoundModel, find, find_local, has_reason, quantization_parser};
-use crate::commands::deployment::{invalid_setting, report, wait, with_upgrade_advice};
+use crate::commands::deployment::{after_pull, invalid_setting, report, wait, with_upgrade_advice};
 use crate::commands::plan;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
@@ -24,7 +25,7 @@ use crate::output::terminal;
 #[derive(Debug, clap::Args)]
 struct Source {
     /// OWNER/NAME, OWNER/NAME@REVISION or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model list`; a GGUF
-    /// file or a folder with safetensors, which the nodes read from the same path; or an address printed by `helixflow model push`
+    /// file or a folder with safetensors, which the nodes read from the same path; an address printed by `helixflow model push`; or the name of a served model, which keeps its files
     #[arg(value_name = "MODEL", value_hint = ValueHint::FilePath)]
     model: String,
     /// Model name in requests [default: OWNER/NAME, the model's id, or the name of the file]
@@ -61,7 +62,7 @@ pub(crate) struct AddArgs {
     #[command(flatten)]
     limits: LimitArgs,
     /// Serve MODEL as a LoRA adapter on the replicas of this model
-    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "engine_args", "tune", "host_tier", "trust_remote_code", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank", "rollback_on_regression"])]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "image", "engine_args", "tune", "host_tier", "trust_remote_code", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank", "rollback_on_regression"])]
     base: Option<String>,
     /// Let the replicas load LoRA adapters up to this rank; needs vLLM or SGLang as --engine
     #[arg(long, value_name = "RANK")]
@@ -93,6 +94,9 @@ pub(crate) struct RolloutArgs {
     /// Replicas that may stop before their replacements are ready, if no GPU is spare [default: a quarter, and never the only one]
     #[arg(long, value_name = "N")]
     max_unavailable: Option<u32>,
+    /// Let this rollout alone stop the only replica before its successor is ready, if no GPU is spare
+    #[arg(long)]
+    allow_downtime: bool,
     /// Show the first moves, and the capacity that the rollout leaves, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -101,137 +105,102 @@ pub(crate) struct RolloutArgs {
 }
 
 impl Source {
-    /// Returns the model's name, and its versions unless it is on the hub.
-    async fn find(&self) -> anyhow::Result<(String, Option<FoundModel>)> {
-        let local = find_local(&self.model, Path::new(""), self.quantize).await?;
-        let name = match (&self.name, &local) {
-            (Some(name), _) => name.to_string(),
-            (None, Some(local)) => local.id()?.to_string(),
-            (None, None) => HubName::parse(&self.model)?.id().to_string(),
+    /// Returns the edit with these options. A model that is not on the hub is read here.
+    async fn to_edit(&self, client: &Client) -> anyhow::Result<EditDeploymentRequest> {
+        let mut edit = EditDeploymentRequest {
+            name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
+            engine: self.engine.clone().unwrap_or_default(),
+            context: self.context,
+            gpu_thousandths: self.gpus.map_or(0, GpuRequest::thousandths),
+            quantization: self.quantize.map_or("", Quantization::as_str).to_owned(),
+            rollback_on_regression: self.rollback_on_regression,
+            ..self.engine_options.to_edit()
         };
-        Ok((name, local))
+
+        // A new image must not change the weights, which may be a variant of those that the model is named after.
+        let names_served_model = async || self.name.is_none() && is_served(client, &self.model).await;
+        if self.engine_options.changes_image() && names_served_model().await {
+            return Ok(EditDeploymentRequest { name: self.model.clone(), ..edit });
+        }
+
+        let local = match find_local(&self.model, Path::new(""), self.quantize).await {
+            Ok(local) => local,
+            Err(_) if names_served_model().await => {
+                return Ok(EditDeploymentRequest { name: self.model.clone(), ..edit });
+            }
+            Err(error) => return Err(error),
+        };
+
+        edit.model.clone_from(&self.model);
+        match local {
+            Some(local) => self.add_inspections(client, local, &mut edit).await?,
+            // The query of a URL may contain a token.
+            None => edit.model.truncate(self.model.find('?').unwrap_or(self.model.len())),
+        }
+
+        Ok(edit)
     }
 
-    /// Returns whether it names the repository of a deployment, and no other revision.
-    fn repeats(&self, deployed: &str) -> bool {
-        HubName::parse(&self.model).is_ok_and(|name| {
-            HubName::parse(deployed).is_ok_and(|deployed_name| name.repeats(&deployed_name))
-        })
-    }
-
-    /// Returns the request that applies these options on top of a deployment.
-    async fn request(
-        &self,
-        mut deployment: Deployment,
-        mut local: Option<FoundModel>,
-    ) -> anyhow::Result<ApplyDeploymentsRequest> {
-        let deployed = std::mem::take(&mut deployment.model);
-
-        // The query of a URL may contain a token.
-        deployment.model =
-            if local.is_some() { &self.model } else { self.model.split('?').next().unwrap_or_default() }
-                .to_owned();
-
-        if self.rollback_on_regression {
-            deployment.rollout.get_or_insert_default().rollback_on_regression = true;
-        }
-
-        deployment.context = self.context.or(deployment.context);
-        deployment.gpu_thousandths = self.gpus.map_or(deployment.gpu_thousandths, GpuRequest::thousandths);
-        deployment.parallelism.take_if(|_| self.gpus.is_some() || self.quantize.is_some());
-
-        let engine = self.quantize.map(|_| String::new()).or_else(|| self.engine.clone());
-        if let Some(engine) = engine.filter(|engine| *engine != deployment.engine) {
-            // Arguments belong to their engine.
-            deployment.launch.get_or_insert_default().engine_args.clear();
-            deployment.engine = engine;
-        }
-
-        let is_gguf =
-            local.as_ref().map_or_else(|| self.model.to_lowercase().contains("gguf"), FoundModel::is_gguf);
-        let inherited = Quantization::from_name(&deployment.quantization)
-            .filter(|_| !is_gguf && deployment.engine.is_empty());
-        let quantize = self.quantize.or(inherited);
-        quantize.map_or("", Quantization::as_str).clone_into(&mut deployment.quantization);
-
-        if quantize != self.quantize && local.is_some() {
-            local = find_local(&self.model, Path::new(""), quantize).await?;
-        }
-
-        let local_models = local.map(|local| local.attach_to(&mut deployment)).into_iter().collect();
-        if deployment.model != deployed && !self.repeats(&deployed) {
-            // Trust belongs to its repository.
-            deployment.launch.iter_mut().for_each(|launch| launch.trust_remote_code.clear());
-        }
-
-        Ok(ApplyDeploymentsRequest {
-            deployments: vec![deployment],
-            local_models,
-            update_revision: true,
-            ..Default::default()
-        })
-    }
-
-    async fn apply(
+    /// Adds a model that this process has read. It is read again if the deployment may keep a quantization.
+    async fn add_inspections(
         &self,
         client: &Client,
-        mut request: ApplyDeploymentsRequest,
-    ) -> anyhow::Result<Result<ApplyDeploymentsResponse, ClientError>> {
-        if let Err(error) = self.engine_options.complete(client, &mut request).await {
-            return Ok(Err(error));
+        found: FoundModel,
+        edit: &mut EditDeploymentRequest,
+    ) -> anyhow::Result<()> {
+        if edit.name.is_empty() {
+            edit.name = found.id()?.to_string();
         }
 
-        let answer = client.apply_deployments(request.clone()).await;
-        let lacks_node = answer.as_ref().is_err_and(|error| has_reason(error, Reason::NoReplica));
-        let Some(deployment) =
-            request.deployments.first_mut().filter(|_| lacks_node && request.update_revision)
-        else {
-            return Ok(answer);
-        };
+        let may_inherit = self.quantize.is_none() && self.engine.is_none() && !found.is_gguf();
+        edit.local_models.push(found.attach_to(&edit.name, &mut edit.model));
 
-        // Without a node, this process reads the hub. It knows no commit to keep.
-        let found = FoundModel(find(&self.model, Quantization::from_name(&deployment.quantization)).await?);
-        request.local_models = vec![found.attach_to(deployment)];
-        Ok(client.apply_deployments(request).await)
+        let deployed = current(client, &edit.name).await.map_err(with_upgrade_advice)?;
+        let inherited = deployed.and_then(|deployed| Quantization::from_name(&deployed.quantization));
+        if inherited.is_some() && may_inherit {
+            let quantized = FoundModel(find(&self.model, inherited).await?);
+            edit.local_models.push(quantized.attach_to(&edit.name, &mut edit.model));
+        }
+
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        client: &Client,
+        mut edit: EditDeploymentRequest,
+    ) -> anyhow::Result<ApplyDeploymentsResponse> {
+        let answer = after_pull(|| client.edit_deployment(edit.clone())).await;
+        let lacks_node = answer.as_ref().is_err_and(|error| has_reason(error, Reason::NoReplica));
+        if !lacks_node || edit.model.is_empty() || !edit.local_models.is_empty() {
+            return answer.map_err(refusal);
+        }
+
+        // Without a node, this process reads the hub.
+        let found = FoundModel(find(&self.model, self.quantize).await?);
+        self.add_inspections(client, found, &mut edit).await?;
+        client.edit_deployment(edit).await.map_err(refusal)
     }
 }
 
 pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     let connection = args.target.open()?;
     let client = &connection.client;
-    let (name, local) = connection.wait(args.source.find())?;
-    let known = connection.wait(current(client, &name)).map_err(with_upgrade_advice)?;
-    let mut deployment = known.unwrap_or(Deployment { name, ..Default::default() });
-    set_replicas(&mut deployment, args.replicas);
 
-    args.limits.apply_to(&mut deployment)?;
-    deployment.max_staleness_s = args.max_staleness.or(deployment.max_staleness_s);
-    deployment.base = args.base.clone().unwrap_or(deployment.base);
-
-    if args.max_lora_rank.is_some() {
-        deployment.launch.get_or_insert_default().lora.get_or_insert_default().max_rank = args.max_lora_rank;
-    }
-
-    let next = if deployment.base.is_empty() {
-        "`helixflow model list` shows its replicas"
-    } else {
-        "its next request loads it"
+    let edit = EditDeploymentRequest {
+        replicas: args.replicas,
+        min_replicas: args.limits.min_replicas,
+        max_replicas: args.limits.max_replicas,
+        base: args.base.clone().unwrap_or_default(),
+        max_lora_rank: args.max_lora_rank,
+        regions: args.regions.clone(),
+        max_staleness_s: args.max_staleness,
+        dry_run: args.dry_run,
+        propose_caches: true,
+        ..connection.wait(args.source.to_edit(client))?
     };
 
-    if !args.regions.is_empty() {
-        deployment.regions.clone_from(&args.regions);
-    }
-
-    let kept = (local.is_none() && args.source.repeats(&deployment.model)).then(|| deployment.model.clone());
-    let mut request = connection.wait(args.source.request(deployment, local))?;
-    request.dry_run = args.dry_run;
-    request.propose_caches = true;
-    request.update_revision = kept.is_none();
-    if let Some((model, deployment)) = kept.zip(request.deployments.first_mut()) {
-        deployment.model = model;
-    }
-
-    let answer = connection.wait(args.source.apply(client, request))?.map_err(refusal)?;
+    let answer = connection.wait(args.source.send(client, edit))?;
     let applied = only(&answer)?;
     let proposals = describe_proposals(applied);
 
@@ -252,54 +221,61 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
         _ if old != new => format!("added, and replaces version {old}"),
         action => action.to_owned(),
     };
-    terminal::line(format_args!("{name} version {new} is {what}: {next}"))
-}
 
-/// A fixed number of replicas turns autoscaling off.
-fn set_replicas(deployment: &mut Deployment, replicas: Option<u32>) {
-    if replicas.is_some() {
-        deployment.replicas = replicas;
-        deployment.autoscaling = None;
-    }
+    let is_adapter = applied.after.as_ref().is_some_and(|deployment| !deployment.base.is_empty());
+    let next =
+        if is_adapter { "its next request loads it" } else { "`helixflow model list` shows its replicas" };
+    terminal::line(format_args!("{name} version {new} is {what}: {next}"))
 }
 
 pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     let connection = args.target.open()?;
     let client = &connection.client;
-    let (name, local) = connection.wait(args.source.find())?;
-    let known = connection.wait(current(client, &name)).map_err(with_upgrade_advice)?;
-    let mut deployment = known.with_context(|| {
-        format!("{name} has no other version to replace: `helixflow model add` serves a model")
-    })?;
 
-    let strategy = deployment.rollout.get_or_insert_default();
-    strategy.max_unavailable = args.max_unavailable.or(strategy.max_unavailable);
-    strategy.canary_percent = Some(args.traffic).filter(|percent| *percent < 100);
-    if args.traffic < 100 {
-        strategy.canary_replicas = args.replicas.or(strategy.canary_replicas);
-    } else {
-        set_replicas(&mut deployment, args.replicas);
-    }
-
-    let request = ApplyDeploymentsRequest {
-        update_recipe: true,
+    let edit = EditDeploymentRequest {
+        kind: EditKind::Rollout.into(),
+        traffic: Some(args.traffic),
+        replicas: args.replicas,
+        max_unavailable: args.max_unavailable,
+        allow_downtime: args.allow_downtime,
         dry_run: args.dry_run,
-        ..connection.wait(args.source.request(deployment, local))?
+        ..connection.wait(args.source.to_edit(client))?
     };
 
-    let answer = connection.wait(args.source.apply(client, request))?.map_err(refusal)?;
-    let version = only(&answer)?.version_after.clone();
+    let answer = connection.wait(args.source.send(client, edit))?;
+    let applied = only(&answer)?;
     if let Some(plan) = &answer.plan {
         return plan::print_dry_run(plan).map(|()| ExitCode::SUCCESS);
     }
 
-    connection.wait(follow(client, &name, version, &args.target))
+    connection.wait(follow(client, &applied.name, applied.version_after.clone(), &args.target))
 }
 
-pub(super) fn roll_back(id: &str, target: &Target) -> anyhow::Result<ExitCode> {
+pub(super) fn roll_back(id: &str, allow_downtime: bool, target: &Target) -> anyhow::Result<ExitCode> {
     let connection = target.open()?;
-    let version = connection.wait(connection.client.roll_back(id)).map_err(with_upgrade_advice)?;
-    connection.wait(follow(&connection.client, id, version, target))
+    let client = &connection.client;
+    let version = connection.wait(client.roll_back(id)).map_err(with_upgrade_advice)?;
+
+    if allow_downtime {
+        let edit =
+            EditDeploymentRequest { allow_downtime, expected_version: version.clone(), ..change_of(id) };
+        connection.wait(client.edit_deployment(edit)).map_err(refusal)?;
+    }
+
+    connection.wait(follow(client, id, version, target))
+}
+
+pub(super) fn resume(id: &str, target: &Target) -> anyhow::Result<ExitCode> {
+    let connection = target.open()?;
+    let edit = EditDeploymentRequest { resume: true, ..change_of(id) };
+
+    let answer = connection.wait(connection.client.edit_deployment(edit)).map_err(refusal)?;
+    connection.wait(follow(&connection.client, id, only(&answer)?.version_after.clone(), target))
+}
+
+/// Returns an edit of a served model that changes nothing yet.
+pub(super) fn change_of(name: &str) -> EditDeploymentRequest {
+    EditDeploymentRequest { kind: EditKind::Change.into(), name: name.to_owned(), ..Default::default() }
 }
 
 /// Waits for a rollout, and says how to go on.
@@ -336,7 +312,11 @@ async fn follow(client: &Client, name: &str, version: String, target: &Target) -
     terminal::line(format_args!("{name} version {version} {state}")).map(|()| code)
 }
 
-pub(super) async fn current(client: &Client, name: &str) -> Result<Option<Deployment>, ClientError> {
+async fn is_served(client: &Client, name: &str) -> bool {
+    current(client, name).await.is_ok_and(|deployment| deployment.is_some())
+}
+
+async fn current(client: &Client, name: &str) -> Result<Option<Deployment>, ClientError> {
     Ok(client
         .deployments()
         .await?
@@ -345,13 +325,16 @@ pub(super) async fn current(client: &Client, name: &str) -> Result<Option<Deploy
         .find(|deployment| deployment.name == name))
 }
 
-/// Prints the notes on the one deployment of a response, and returns it.
+/// Prints the notes on the one deployment of a response and its changes, and returns it.
 pub(super) fn only(answer: &ApplyDeploymentsResponse) -> anyhow::Result<&AppliedDeployment> {
+    let applied = answer.deployments.first().context("the coordinator applied no deployment")?;
+
     report::print_notes(&answer.deployments);
-    answer.deployments.first().context("the coordinator applied no deployment")
+    report::print_changes(applied);
+    Ok(applied)
 }
 
 /// Leaves out the key of a deployment file, which these commands do not have.
 pub(super) fn refusal(error: ClientError) -> anyhow::Error {
-    invalid_setting(&error).map_or_else(|| error.into(), |(_, problem)| anyhow!(problem))
+    invalid_setting(&error).map_or_else(|| with_upgrade_advice(error), |(_, problem)| anyhow!(problem))
 }

@@ -1,10 +1,9 @@
 //! `helixflow model scale`: sets a fixed number of replicas, or the limits of autoscaling.
 
-use anyhow::{Context, ensure};
 use helixflow_proto::v1::planned_change::Change;
-use helixflow_proto::v1::{ApplyDeploymentsRequest, Autoscaling, Deployment, ScaleModelRequest};
+use helixflow_proto::v1::{Autoscaling, EditDeploymentRequest, ScaleModelRequest};
 
-use super::deploy::{current, only, refusal};
+use super::deploy::{change_of, only, refusal};
 use super::served_versions;
 use crate::commands::deployment::{report, with_upgrade_advice};
 use crate::commands::plan;
@@ -17,10 +16,10 @@ use crate::output::terminal;
 pub(super) struct LimitArgs {
     /// Autoscale with at least this many replicas; with 0, an idle model stops until its next request [default: 1]
     #[arg(long, visible_alias = "min", value_name = "N")]
-    min_replicas: Option<u32>,
+    pub(super) min_replicas: Option<u32>,
     /// Autoscale with at most this many replicas
     #[arg(long, visible_alias = "max", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    max_replicas: Option<u32>,
+    pub(super) max_replicas: Option<u32>,
 }
 
 /// Options of `model scale`.
@@ -41,32 +40,6 @@ pub(crate) struct Args {
     dry_run: bool,
     #[command(flatten)]
     target: Target,
-}
-
-impl LimitArgs {
-    const fn is_given(&self) -> bool {
-        self.min_replicas.is_some() || self.max_replicas.is_some()
-    }
-
-    /// Changes the limits that the options name.
-    pub(super) fn apply_to(&self, deployment: &mut Deployment) -> anyhow::Result<()> {
-        if !self.is_given() {
-            return Ok(());
-        }
-
-        let limits = deployment.autoscaling.get_or_insert(Autoscaling { min: 1, ..Default::default() });
-        limits.min = self.min_replicas.unwrap_or(limits.min);
-        limits.max = self.max_replicas.unwrap_or(limits.max);
-
-        let Autoscaling { min, max, .. } = *limits;
-        ensure!(max > 0, "autoscaling needs a maximum: add --max-replicas");
-        ensure!(
-            min <= max,
-            "the minimum of {min} replicas exceeds the maximum of {max}: set --min-replicas and --max-replicas"
-        );
-
-        Ok(())
-    }
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
@@ -109,17 +82,14 @@ fn set_replicas(connection: &ClusterConnection, args: &Args, replicas: u32) -> a
 
 fn set_limits(connection: &ClusterConnection, args: &Args) -> anyhow::Result<()> {
     let id = &args.id;
-    let known = connection.wait(current(&connection.client, id)).map_err(with_upgrade_advice)?;
-    let mut deployment =
-        known.with_context(|| format!("{id} is not served: `helixflow model list` shows the models"))?;
-    args.limits.apply_to(&mut deployment)?;
-
-    let request = ApplyDeploymentsRequest {
-        deployments: vec![deployment],
+    let edit = EditDeploymentRequest {
+        min_replicas: args.limits.min_replicas,
+        max_replicas: args.limits.max_replicas,
         dry_run: args.dry_run,
-        ..Default::default()
+        ..change_of(id)
     };
-    let answer = connection.wait(connection.client.apply_deployments(request)).map_err(refusal)?;
+
+    let answer = connection.wait(connection.client.edit_deployment(edit)).map_err(refusal)?;
     if let Some(plan) = &answer.plan {
         return plan::print_dry_run(plan);
     }

@@ -13,8 +13,8 @@ use helixflow_node::{ModelDescription, describe, describe_on_hub};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::describe_model_request::Model;
 use helixflow_proto::v1::{
-    AddModelRequest, Deployment, DescribeModelRequest, DescribeModelResponse, LocalModel, ModelDetails,
-    ModelSpec, ModelStatus, WeightChunk,
+    AddModelRequest, DescribeModelRequest, DescribeModelResponse, LocalModel, ModelDetails, ModelSpec,
+    ModelStatus, WeightChunk,
 };
 use tokio::sync::watch;
 
@@ -70,16 +70,16 @@ impl FoundModel {
     }
 
     /// Returns the model for a deployment, whose path becomes the absolute one that nodes read.
-    pub(crate) fn attach_to(self, deployment: &mut Deployment) -> LocalModel {
+    pub(crate) fn attach_to(self, name: &str, model: &mut String) -> LocalModel {
         let first = self.0.first();
         if let Some(ModelSource::Path(path)) = first.and_then(|version| version.model.spec.sources.first()) {
-            deployment.model.clone_from(path);
+            model.clone_from(path);
         }
 
         let chunks =
             first.into_iter().flat_map(|version| version.chunks.iter().cloned().map(Into::into)).collect();
         LocalModel {
-            name: deployment.name.clone(),
+            name: name.to_owned(),
             chunks,
             versions: self.0.into_iter().map(|version| version.model.into()).collect(),
         }

@@ -8,8 +8,9 @@ use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{
     Duty, NodeStatus, PlacedReplica, PlanResponse, SetSchedulingRequest, StatusResponse,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::return_to_service::wait_until_serving;
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::interrupt::Interrupt;
@@ -83,6 +84,25 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
+/// Uncordons nodes, and waits until they serve again.
+pub(super) fn uncordon_and_wait(args: &Args) -> anyhow::Result<ExitCode> {
+    run(args, Duty::Full, false)?;
+    let connection = args.target.open()?;
+
+    connection.wait(async {
+        let mut interrupt = Interrupt::listen()?;
+        let serving = timeout(args.target.timeout().unwrap_or(Duration::MAX), wait_until_serving(&connection.client, &args.nodes));
+
+        tokio::select! {
+            result = serving => result.context("--timeout has passed; the nodes stay uncordoned")?.map(|()| ExitCode::SUCCESS),
+            () = interrupt.requested() => {
+                terminal::message("interrupted; the nodes stay uncordoned");
+                Ok(ExitCode::from(INTERRUPTED))
+            }
+        }
+    })
+}
+
 /// Describes the effect of a cordon or an uncordon on a node as it was before.
 fn outcome(before: &NodeStatus, duty: Duty) -> String {
     match (duty == Duty::Full, before.set_duty() == duty) {
@@ -149,7 +169,8 @@ pub(crate) async fn wait_until_empty(
 fn blocks_drain(plan: &PlanResponse, status: &StatusResponse, nodes: &[u64]) -> bool {
     // A summary begins with the name of the model, or with that of its prefill pool.
     let is_blocked = |name: &str| {
-        let mut rests = plan.blocked.iter().filter_map(|blocked| blocked.summary.strip_prefix(name));
+        let lasting = plan.blocked.iter().filter(|blocked| !blocked.is_temporary);
+        let mut rests = lasting.filter_map(|blocked| blocked.summary.strip_prefix(name));
         rests.any(|rest| rest.starts_with([' ', ':']))
     };
 
@@ -158,7 +179,7 @@ fn blocks_drain(plan: &PlanResponse, status: &StatusResponse, nodes: &[u64]) -> 
     on_nodes.filter_map(|model| model.model.as_ref()).any(|spec| is_blocked(&spec.id))
 }
 
-fn is_on(replica: &PlacedReplica, nodes: &[u64]) -> bool {
+pub(super) fn is_on(replica: &PlacedReplica, nodes: &[u64]) -> bool {
     replica.parts.iter().any(|shard| nodes.contains(&shard.node))
 }
 

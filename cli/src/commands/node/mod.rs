@@ -4,6 +4,7 @@ mod inspect;
 mod maintenance;
 mod recheck;
 mod remove;
+mod return_to_service;
 mod tree;
 
 pub(crate) use maintenance::wait_until_empty;
@@ -41,12 +42,18 @@ pub(crate) enum Command {
     Drain {
         #[command(flatten)]
         args: maintenance::Args,
-        /// Also evict the replicas that no other node can take, as long as each model keeps a ready replica
+        /// Also evict the replicas that no other node can take, as long as each model keeps a ready replica and has none that is loading
         #[arg(long)]
         force: bool,
     },
     /// Mark nodes as schedulable again
-    Uncordon(maintenance::Args),
+    Uncordon {
+        #[command(flatten)]
+        args: maintenance::Args,
+        /// Wait until the nodes are live, and the replicas that they get are ready
+        #[arg(long, conflicts_with = "dry_run")]
+        wait: bool,
+    },
     /// Read the health of a node's GPUs again, and return those to service whose fault the driver no longer reports
     Recheck(recheck::Args),
     /// Remove stopped or dead nodes from the cluster, and revoke their certificates
@@ -98,7 +105,8 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Drain { args, force } => maintenance::run(&args, Duty::Drain, force),
         Command::Recheck(args) => recheck::run(&args),
         Command::Remove(args) => remove::run(&args),
-        Command::Uncordon(args) => maintenance::run(&args, Duty::Full, false),
+        Command::Uncordon { args, wait: true } => maintenance::uncordon_and_wait(&args),
+        Command::Uncordon { args, wait: false } => maintenance::run(&args, Duty::Full, false),
         Command::StopEngines(args) => stop_engines(&args),
         Command::ReleaseClocks(args) => release_clocks(&args),
         Command::RemoveContainers(args) => remove_containers(&args),

@@ -1,5 +1,6 @@
 //! Renders the cluster's status as tables.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use comfy_table::Table;
@@ -154,11 +155,15 @@ fn place(model: &ShownModel, node: &ShownNode) -> Option<String> {
         format!(" GPU {}", ranges.iter().map(range).collect::<Vec<_>>().join(","))
     };
 
-    let own = node.replicas.iter().filter(|replica| placed.contains(&replica.id));
-    let members: Vec<String> =
-        own.filter_map(|replica| Some(format!("replica-{} member {}", replica.id, replica.rank?))).collect();
-    let members = if members.is_empty() { String::new() } else { format!(" ({})", members.join(", ")) };
-    (!placed.is_empty()).then(|| format!("node-{}{gpus}{members}", node.id))
+    let own = || node.replicas.iter().filter(|replica| placed.contains(&replica.id));
+    let members =
+        own().filter_map(|replica| Some(format!("replica-{} member {}", replica.id, replica.rank?)));
+    let engines: BTreeSet<&str> = own().filter_map(|replica| replica.engine_version.as_deref()).collect();
+
+    let facts: Vec<String> =
+        members.chain(engines.into_iter().map(|version| format!("engine {}", escape(version)))).collect();
+    let facts = if facts.is_empty() { String::new() } else { format!(" ({})", facts.join(", ")) };
+    (!placed.is_empty()).then(|| format!("node-{}{gpus}{facts}", node.id))
 }
 
 pub(super) fn ago(milliseconds: u64) -> String {
@@ -171,8 +176,14 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
     for model in &status.models {
         let placed = model.replicas.iter().map(|replica| {
             let nodes: Vec<String> = replica.nodes.iter().map(|id| format!("node-{id}")).collect();
+
+            let mut reports =
+                status.nodes.iter().flat_map(|node| &node.replicas).filter(|report| report.id == replica.id);
+            let engine = reports.find_map(|report| report.engine_version.as_deref());
+            let engine = engine.map(|version| format!(", engine {}", escape(version))).unwrap_or_default();
+
             format!(
-                "replica-{} g{}: {} ({})",
+                "replica-{} g{}: {}{engine} ({})",
                 replica.id,
                 replica.generation,
                 nodes.join(", "),

@@ -28,6 +28,7 @@ impl TestGateway {
         let template = ReplicaTemplate { model: name.to_owned(), ..Default::default() };
         let tenants = tenants.iter().map(|name| name.parse().unwrap()).collect();
         let change = DeploymentChange {
+            options: Default::default(),
             expected: self.state.borrow().adapters().get(&id).map_or(Epoch(0), |adapter| adapter.changed),
             spec: DeploymentSpec {
                 base: Some(spec().id),
@@ -85,8 +86,12 @@ async fn an_adapter_does_not_name_a_base_that_is_hidden_from_its_tenant() {
     let mut hidden = gateway.state.borrow().deployment(&spec().id).unwrap().spec;
     hidden.tenants = ["other".parse().unwrap()].into();
 
-    let change =
-        DeploymentChange { expected: Epoch(0), spec: hidden, version: TargetVersion::Known("1".to_owned()) };
+    let change = DeploymentChange {
+        options: Default::default(),
+        expected: Epoch(0),
+        spec: hidden,
+        version: TargetVersion::Known("1".to_owned()),
+    };
     gateway.apply(Command::ApplyDeployments { changes: [(spec().id, change)].into(), remove: [].into() });
     gateway.put_adapter("poet", 1, &["anonymous"]);
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;

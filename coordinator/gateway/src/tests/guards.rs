@@ -85,7 +85,7 @@ const TABLE: [(&str, Kind, &[&str]); 35] = [
     ]),
     ("/helixflow.v1.ModelService/", Kind::Cluster, &["Describe"]),
     ("/helixflow.v1.DeploymentService/", Kind::ClusterView, &["ListDeployments"]),
-    ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
+    ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "EditDeployment", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
     ("/helixflow.v1.OperationsService/", Kind::ClusterView, &["ListEvents", "ForecastCapacity"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "SetPowerBudgets", "DescribeStorage", "ListUnreadyModels"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListWeights", "FetchWeights", "PruneWeights", "DescribeProcess", "KillEngine", "RecheckGpus", "ReadGpuRecording"]),
@@ -134,7 +134,12 @@ async fn start(behavior: Behavior) -> TestGateway {
     spec.tenants = ALLOWED.map(|name| name.parse().unwrap()).into();
     spec.autoscaling = Some(Autoscaling { min: 1, max: 1, ..Default::default() });
 
-    let change = DeploymentChange { expected: Epoch(0), spec, version: TargetVersion::Known("1".to_owned()) };
+    let change = DeploymentChange {
+        options: Default::default(),
+        expected: Epoch(0),
+        spec,
+        version: TargetVersion::Known("1".to_owned()),
+    };
     gateway.apply(Command::ApplyDeployments { changes: [(model, change)].into(), remove: [].into() });
     gateway.report(ShardPhase::Ready);
     sleep(Duration::from_secs(1)).await;

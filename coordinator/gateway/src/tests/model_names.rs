@@ -123,6 +123,7 @@ async fn a_deployment_has_aliases_and_is_hidden_from_other_tenants() {
         known.spec.tenants = [tenant.parse().expect("a valid name")].into();
 
         let change = DeploymentChange {
+            options: Default::default(),
             expected: known.changed,
             spec: known.spec,
             version: TargetVersion::Known(known.version),

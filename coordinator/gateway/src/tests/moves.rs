@@ -293,7 +293,11 @@ async fn a_native_stream_is_prefilled_only_if_its_deployment_says_so_and_it_has_
         settings.any_numerics = any_numerics;
 
         let version = TargetVersion::Known("1".to_owned());
-        let changes = [(spec().id, DeploymentChange { expected: Epoch(0), spec: settings, version })].into();
+        let changes = [(
+            spec().id,
+            DeploymentChange { options: Default::default(), expected: Epoch(0), spec: settings, version },
+        )]
+        .into();
         gateway.apply(Command::ApplyDeployments { changes, remove: [].into() });
         tokio::time::sleep(Duration::from_secs(1)).await;
 

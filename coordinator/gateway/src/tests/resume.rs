@@ -223,7 +223,7 @@ async fn a_stream_that_a_fallback_has_begun_is_resumed_by_the_fallback() {
         spec: Box::new(ModelSpec { id: name.clone(), ..super::spec() }),
         chunks: Vec::new(),
     };
-    let change = DeploymentChange { expected: Epoch(0), spec, version };
+    let change = DeploymentChange { options: Default::default(), expected: Epoch(0), spec, version };
     gateway.apply(Command::ApplyDeployments { changes: [(name, change)].into(), remove: [].into() });
 
     let request = begin_with(&gateway, GenerateRequest { model: "large".to_owned(), ..prompt("x") }, 1).await;

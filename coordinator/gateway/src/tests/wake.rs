@@ -29,7 +29,12 @@ async fn starting(behavior: Behavior) -> TestGateway {
     let mut spec = gateway.state.borrow().deployment(&model()).expect("a model").spec;
     spec.autoscaling = Some(Autoscaling { max: 1, ..Default::default() });
 
-    let change = DeploymentChange { expected: Epoch(0), spec, version: TargetVersion::Known("1".to_owned()) };
+    let change = DeploymentChange {
+        options: Default::default(),
+        expected: Epoch(0),
+        spec,
+        version: TargetVersion::Known("1".to_owned()),
+    };
     gateway.apply(Command::ApplyDeployments { changes: [(model(), change)].into(), remove: [].into() });
     gateway.report(ShardPhase::Loading);
 

@@ -5,8 +5,9 @@
 //! because each one loads gigabytes. Nothing moves back automatically, so GPUs that recover cause no second move.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
-use helixflow_model::{Fence, ReplicaId, SchedulingState};
+use helixflow_model::{Fence, ModelId, ReplicaId, SchedulingState};
 
 use super::{
     ShortfallReason,
@@ -44,8 +45,20 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Returns the models of which a replica that is to stay is not ready yet. This plan may have just placed it.
+    pub(super) fn models_with_starts(&self, demands: &[Demand<'a>]) -> BTreeSet<&'a ModelId> {
+        let has_start = |demand: &&Demand<'a>| {
+            let ready = demand.healthy.iter().filter(|(id, replica)| self.is_ready(**id, replica)).count();
+            ready + demand.draining.len() < demand.serving as usize
+        };
+
+        demands.iter().filter(has_start).map(|demand| &demand.version.id).collect()
+    }
+
     /// Removes the replicas of a forced drain for which no replacement can be placed, as long as another replica of the model is ready.
-    pub(super) fn evict(&mut self, demand: &mut Demand<'a>) {
+    ///
+    /// One that serves stays while the model has a start, since machines that are rebooted in turn would otherwise all be loading at once.
+    pub(super) fn evict(&mut self, demand: &mut Demand<'a>, has_start: bool) {
         if matches!(self.unplaced.get(demand.key), None | Some(ShortfallReason::Limit)) {
             return;
         }
@@ -67,7 +80,15 @@ impl<'a> Planner<'a> {
             let Some(node) = forced else { continue };
 
             let is_being_replaced = demand.draining.len() <= demand.replacements();
-            if is_being_replaced || ready == usize::from(serves) || self.moves.len() >= MAX_MOVES {
+            if is_being_replaced || self.moves.len() >= MAX_MOVES {
+                continue;
+            }
+
+            if serves && has_start {
+                self.turns.awaiting.insert(demand.key.clone(), ShortfallReason::AwaitsStart);
+                continue;
+            }
+            if ready == usize::from(serves) {
                 continue;
             }
 

@@ -11,7 +11,7 @@ use helixflow_model::{
     StandbyReport, Zone,
 };
 
-use super::{ElasticDemand, ShardFailure, SupplyLimit, UnfitReason};
+use super::{ElasticDemand, EngineObstacles, ShardFailure, SupplyLimit, UnfitReason};
 use crate::state::{Command, Heat, ModelKey, Move, Replica};
 
 /// The leader's knowledge beyond the replicated state.
@@ -55,6 +55,8 @@ pub struct PlacementInputs {
     pub headroom: BTreeMap<(Fence, NodeId), MilliCelsius>,
     /// The cached weights and the sleeping engines of the nodes that report them.
     pub standby: BTreeMap<NodeId, StandbyReport>,
+    /// The nodes whose engines cannot take a version, or not yet: [`engine_obstacles`](super::engine_obstacles()).
+    pub engine_obstacles: EngineObstacles,
     /// The power budgets, and the limits of single nodes.
     pub power: Vec<SupplyLimit>,
 }
@@ -184,6 +186,14 @@ pub enum ShortfallReason {
         /// The model's requirements.
         requires: Requirements,
     },
+    /// The engines of the remaining nodes cannot run the version.
+    #[error("the engine of no other live node can run it: `helixflow model list` shows each node's reason")]
+    UnfitEngines,
+    /// The new version of a rollout would not fit where the remaining old replicas run.
+    #[error(
+        "it cannot run in place of the remaining old replicas, so those keep serving: `helixflow plan` says why"
+    )]
+    NoSuccessor,
     /// The built-in engine computes on GPUs on the remaining nodes, but can run the model only on a CPU.
     #[error(
         "the built-in engine can run it only on a CPU, and all other live nodes compute on GPUs: start a node with \
@@ -289,6 +299,12 @@ pub enum ShortfallReason {
     /// The old replicas of its rollout serve until their nodes have its weights.
     #[error("it gets the GPUs of its old version once their nodes have downloaded the weights")]
     AwaitsWeights,
+    /// Nodes have yet to say whether their engines can run it.
+    #[error("it gets GPUs once the nodes have its engine's image, and have checked that")]
+    AwaitsEngines,
+    /// A forced drain waits for another replica of the model.
+    #[error("its next replica is evicted once the others have started")]
+    AwaitsStart,
     /// The plan or the cluster has reached its maximum size.
     #[error(
         "the maximum size of a plan or of the cluster is reached: a later plan places the rest if the cluster permits it"
@@ -298,7 +314,8 @@ pub enum ShortfallReason {
 
 impl ShortfallReason {
     /// The reasons that end without any action of an admin.
-    pub const TEMPORARY: [Self; 3] = [Self::AwaitsWeights, Self::AwaitsTurn, Self::AwaitsRoom];
+    pub const TEMPORARY: [Self; 5] =
+        [Self::AwaitsWeights, Self::AwaitsTurn, Self::AwaitsRoom, Self::AwaitsEngines, Self::AwaitsStart];
 
     /// Whether it is one of [`Self::TEMPORARY`].
     pub fn is_temporary(&self) -> bool {
@@ -309,7 +326,11 @@ impl ShortfallReason {
     pub fn is_scarcity(&self) -> bool {
         matches!(
             self,
-            Self::NoFurtherNode | Self::NoPower | Self::NoFreeGpus { .. } | Self::NotEnoughMemory { .. }
+            Self::NoFurtherNode
+                | Self::NoSuccessor
+                | Self::NoPower
+                | Self::NoFreeGpus { .. }
+                | Self::NotEnoughMemory { .. }
         ) || matches!(
             self,
             Self::TooFewNodes { is_crowded: true, .. } | Self::NoHostMemory { is_crowded: true, .. }

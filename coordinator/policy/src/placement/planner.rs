@@ -118,6 +118,7 @@ impl<'a> Planner<'a> {
             self.restart_convicted(demand);
             self.restart_on_order(demand);
         }
+        self.note_irreplaceable(&demands);
 
         demands
     }
@@ -158,9 +159,10 @@ impl<'a> Planner<'a> {
     fn exchange_or_evict(&mut self, demands: &mut [Demand<'a>]) -> bool {
         let moves_before = self.moves.len();
 
+        let starting = self.models_with_starts(demands);
         for demand in demands {
             self.exchange_draining(demand);
-            self.evict(demand);
+            self.evict(demand, starting.contains(&demand.version.id));
         }
 
         self.moves.len() != moves_before

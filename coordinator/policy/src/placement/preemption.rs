@@ -73,6 +73,12 @@ impl<'a> Planner<'a> {
         open.sort_by_key(|index| demands[*index].urgency());
 
         for index in open {
+            if self.awaits_verdicts(&demands[index]) {
+                self.turns.awaiting.insert(demands[index].key.clone(), ShortfallReason::AwaitsEngines);
+                hopeless.insert(index);
+                continue;
+            }
+
             let victims = self.victims(demands, index);
             if victims.awaits_weights {
                 self.turns.awaiting.insert(demands[index].key.clone(), ShortfallReason::AwaitsWeights);
@@ -219,6 +225,10 @@ impl<'a> Planner<'a> {
             } else {
                 Claim::Nothing
             };
+        }
+
+        if deployment.halt_reason().is_some() && old_ready > 0 {
+            return Claim::Nothing;
         }
 
         if old_placed < floor.max(1)

@@ -5,7 +5,7 @@ use std::{cell::OnceCell, cmp::Reverse, collections::BTreeMap};
 use helixflow_model::{Autoscaling, Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region, WeightsId};
 
 use super::{
-    ElasticDemand, ShortfallReason, UnfitReason,
+    ElasticDemand, EngineObstacle, ShortfallReason, UnfitReason,
     capacity::{FreeCapacity, NodeCapacity, ShardsByPlace},
     gpu_needs::GpuNeeds,
     gpu_pool::{Fragmentation, GpuChoice, Interconnect, ModelGpus},
@@ -61,6 +61,8 @@ struct Presence {
     failures: u32,
     /// Whether the failures rule out the whole node.
     is_ruled_out: bool,
+    /// The obstacle of its engine, if that has one.
+    engine: Option<UnfitReason>,
 }
 
 /// The search for one replica of a model.
@@ -106,6 +108,14 @@ impl<'a> Search<'a> {
             here.failures += 1;
             here.is_ruled_out |= gpus.is_empty()
                 || (here.failures == MAX_FAILURES && !is_ready_on(capacity, key, failure.node));
+        }
+
+        for (node, obstacle) in capacity.observed.engine_obstacles.get(key).into_iter().flatten() {
+            let Some(index) = capacity.index_of(*node) else { continue };
+            presence[index].engine = Some(match obstacle {
+                EngineObstacle::Pending(_) => UnfitReason::UncheckedEngine,
+                EngineObstacle::Unfit(_) => UnfitReason::UnfitEngine,
+            });
         }
 
         let settings = capacity.state.version_settings(key);
@@ -281,7 +291,7 @@ impl<'a> Search<'a> {
         } else if !self.capacity.can_feed(&[self.whole_shard(index, choice)], self.spec.shape().nodes) {
             Err(UnfitReason::NoPower)
         } else {
-            Ok(choice)
+            self.presence[index].engine.map_or(Ok(choice), Err)
         }
     }
 
@@ -304,6 +314,8 @@ impl<'a> Search<'a> {
             UnfitReason::Failed
         } else if !node.node.supports(self.spec) {
             UnfitReason::WrongGpus
+        } else if presence.engine == Some(UnfitReason::UnfitEngine) {
+            UnfitReason::UnfitEngine
         } else if !node.heat.takes_shards() {
             UnfitReason::Restricted(node.heat)
         } else {

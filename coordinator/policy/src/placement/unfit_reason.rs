@@ -27,6 +27,8 @@ pub enum UnfitReason {
     Failed,
     /// None of its GPUs meets the model's requirements.
     WrongGpus,
+    /// The node's engine cannot run the version.
+    UnfitEngine,
     /// Its built-in engine computes on GPUs, which lack kernels for the model.
     NeedsCpu,
     /// The model has parallel sizes, with which the node cannot start its engine.
@@ -72,6 +74,8 @@ pub enum UnfitReason {
     },
     /// Its power limit or a budget cannot feed further GPUs.
     NoPower,
+    /// The node has yet to say whether its engine can run the version.
+    UncheckedEngine,
 }
 
 impl UnfitReason {
@@ -88,6 +92,8 @@ impl UnfitReason {
             Self::Unreachable => ShortfallReason::Unreachable,
             Self::Failed => ShortfallReason::FailedEverywhere,
             Self::WrongGpus => ShortfallReason::NoSuchGpu { requires: spec.requires.clone() },
+            Self::UnfitEngine => ShortfallReason::UnfitEngines,
+            Self::UncheckedEngine => ShortfallReason::AwaitsEngines,
             Self::NeedsCpu => ShortfallReason::NeedsCpu,
             Self::CannotRunGroups => ShortfallReason::CannotRunGroups,
             Self::CannotAssignGpus => ShortfallReason::CannotAssignGpus,
@@ -117,6 +123,8 @@ impl fmt::Display for UnfitReason {
             Self::Unreachable => f.write_str("is unreachable at its grpc.advertise"),
             Self::Failed => f.write_str("failed to run it recently"),
             Self::WrongGpus => f.write_str("has no GPU that meets the model's requirements"),
+            Self::UnfitEngine => f.write_str("has an engine that cannot run it"),
+            Self::UncheckedEngine => f.write_str("is still pulling or checking its engine"),
             Self::NeedsCpu => f.write_str("computes on GPUs, which lack kernels for the model"),
             Self::CannotRunGroups => f.write_str("cannot run groups of the model's engine"),
             Self::CannotAssignGpus => f.write_str("cannot assign GPUs to the model's engine"),

@@ -177,7 +177,8 @@ impl Model<'_> {
     }
 
     fn stalled_work(&self) -> Option<ClusterProblem> {
-        if !self.has_stalled() {
+        // A halt is a problem of its own.
+        if !self.has_stalled() || self.view.deployment.halt_reason().is_some() {
             return None;
         }
 

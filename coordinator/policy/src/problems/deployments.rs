@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helixflow_model::{EngineCrashes, ModelId, NodeId};
+use helixflow_model::{EngineCrashes, ModelId, NodeId, Recipe};
 
 use super::{ClusterProblem, ProblemInputs, ProblemKind};
 use crate::state::{ClusterState, Deployment, StartStatus};
@@ -15,11 +15,13 @@ pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
 
     for (name, deployment) in state.deployments() {
         problems.extend(rollback(name, deployment));
+        problems.extend(halt(name, deployment));
         problems.extend(regression(name, deployment));
         problems.extend(failed_start(state, name, deployment));
     }
 
     problems.extend(invalid_deployments(state));
+    problems.extend(invalid_recipes(state));
     problems.extend(failed_adapters(state));
     problems
 }
@@ -89,6 +91,14 @@ fn rollback(name: &ModelId, deployment: &Deployment) -> Option<ClusterProblem> {
     ))
 }
 
+fn halt(name: &ModelId, deployment: &Deployment) -> Option<ClusterProblem> {
+    let cause = format!("the rollout of {name} is halted, because {}", deployment.halt_reason()?);
+    let next_step = format!(
+        "return with `helixflow model rollback {name}`, or go on with `helixflow model resume {name}`"
+    );
+    Some(ClusterProblem::of_model(ProblemKind::RolloutHalted, name, cause, next_step))
+}
+
 fn regression(name: &ModelId, deployment: &Deployment) -> Option<ClusterProblem> {
     let regression = deployment.findings.regression.as_ref()?;
     let cause = format!("{name} {regression}");
@@ -119,6 +129,20 @@ fn invalid_deployments(state: &ClusterState) -> Vec<ClusterProblem> {
         ClusterProblem::of_model(ProblemKind::InvalidDeployment, &name, cause, "then apply it again")
     };
     invalid.into_iter().map(describe).collect()
+}
+
+fn invalid_recipes(state: &ClusterState) -> Vec<ClusterProblem> {
+    let describe = |(name, recipe): (String, Recipe)| {
+        let cause = format!("the recipe {name} is invalid: {}", recipe.mistakes().first()?);
+        Some(ClusterProblem::new(
+            ProblemKind::InvalidRecipe,
+            format!("recipe {name}"),
+            cause,
+            "then add it again",
+        ))
+    };
+
+    state.recipes().into_iter().filter_map(describe).collect()
 }
 
 fn failed_adapters(state: &ClusterState) -> impl Iterator<Item = ClusterProblem> {

@@ -6,7 +6,7 @@ use super::ProblemSeverity;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantArray)]
 pub enum ProblemKind {
     /// Critical. A model should have replicas, but none of them takes requests. A first start is no problem. Nor is downtime that an
-    /// admin has allowed, by `max_unavailable` or by scaling from zero, until it outlasts the model's measured start by a quarter
+    /// admin has allowed, by `--allow-downtime`, by `max_unavailable` or by scaling from zero, until it outlasts the model's measured start by a quarter
     /// and a minute. Next step: if a replica is starting, wait for it. If one has failed, `helixflow logs MODEL` shows the engine's
     /// error. If none is placed, `helixflow plan` says why no node fits.
     ModelUnavailable,
@@ -40,6 +40,10 @@ pub enum ProblemKind {
     /// The new version of a model is worse for agents than the version before, and keeps serving. Next step: return with
     /// `helixflow model rollback MODEL`, or apply the deployment again to accept the version.
     Regression,
+    /// An engine of a new version has crashed during its rollout, which replaces no further replica. Both versions keep serving, and a
+    /// second crash that no blocked request explains rolls the version back. Next step: read `helixflow logs MODEL`. Then return with
+    /// `helixflow model rollback MODEL`, or go on with `helixflow model resume MODEL`.
+    RolloutHalted,
     /// A rollout has started no replica for half an hour, or for the model's measured start if that is longer. Next step:
     /// `helixflow plan` says what it waits for. Free GPUs, raise `max_unavailable`, or return with `helixflow model rollback MODEL`.
     RolloutStalled,
@@ -50,6 +54,9 @@ pub enum ProblemKind {
     /// A deployment has a setting that `apply` would refuse, as after an upgrade or a rollback. Next step: correct the setting that the
     /// problem names, and apply the deployment again.
     InvalidDeployment,
+    /// A stored recipe has a value that `recipe add` would refuse, because it can never work. The rest of the recipe applies. Next step:
+    /// print the recipe with `helixflow recipe show NAME`, correct it, and add it again.
+    InvalidRecipe,
     /// Replicas cannot load a LoRA adapter, so its requests fail. Next step: correct the adapter's files and add it again, or remove it.
     AdapterFailed,
     /// In the last quarter of an hour, a model had four fifths or more of the people that its replicas carry. With more people, their

@@ -22,11 +22,13 @@ impl Availability {
         // A version that has failed, or was never proven, must not keep the previous one from starting.
         let is_rejected =
             rollout.is_rollback && deployment.previous.as_ref().is_none_or(|left| left.is_unproven);
+        let may_stop_last = is_rejected || rollout.allows_downtime;
+
         Self {
             old: rollout.old_replicas.max(1),
             new: size,
-            unavailable: limit.unwrap_or((size / 4).max(1)).max(is_rejected.into()),
-            keeps_last: limit.is_none() && !is_rejected,
+            unavailable: limit.unwrap_or((size / 4).max(1)).max(may_stop_last.into()),
+            keeps_last: limit.is_none() && !may_stop_last,
             is_paused: deployment.paused_at().is_some(),
         }
     }

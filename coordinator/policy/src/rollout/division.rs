@@ -85,6 +85,10 @@ impl Division<'_> {
             // Nothing serves, and starting the old version would take as long as starting the new one.
             RolloutPhase::Canary if old.serving() == 0 => (size, 0),
             RolloutPhase::Canary => (deployment.canary_replicas(), beside_canary),
+            // A halted version keeps the replicas that it has, since an admin may resume its rollout.
+            RolloutPhase::Replacing if deployment.halt_reason().is_some() && old.serving() > 0 => {
+                (new.placed.max(1).min(size), beside_canary)
+            }
             RolloutPhase::Replacing => (size, remaining.min(limits.needed(new.ready).max(1))),
             RolloutPhase::Draining => (size, old.placed),
             RolloutPhase::Finishing => (size, 0),

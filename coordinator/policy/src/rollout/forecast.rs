@@ -8,10 +8,10 @@ use std::time::Duration;
 use helixflow_model::{Fence, ModelId};
 
 use super::health::{PartsHealth, VersionHealth};
-use super::monitor::is_blocked;
+use super::monitor::{is_blocked, lacks_successor};
 use super::step::{RolloutInputs, next_step};
-use crate::placement::{PlacementInputs, plan};
-use crate::state::{ClusterState, CommandOutcome};
+use crate::placement::{EngineObstacle, PlacementInputs, plan};
+use crate::state::{ClusterState, CommandOutcome, ModelKey};
 
 /// The most plans of one forecast, times the nodes of the cluster. A rollout with the default strategy takes about thirty plans.
 const MAX_WORK: usize = 8192;
@@ -52,6 +52,10 @@ pub fn forecast(
     // Downloads delay a rollout, but the old replicas serve meanwhile.
     let mut state = state.clone();
     let mut inputs = PlacementInputs { standby: BTreeMap::new(), ..observed.clone() };
+    for obstacles in inputs.engine_obstacles.values_mut() {
+        obstacles.retain(|_, obstacle| matches!(obstacle, EngineObstacle::Unfit(_)));
+    }
+
     let before = Some(percent(&health(&state, &inputs, model))).filter(|percent| *percent > 0)?;
     let mut found = RolloutForecast {
         model: model.clone(),
@@ -70,10 +74,20 @@ pub fn forecast(
         let is_at_rest = deployment.rollout.is_none()
             || (deployment.paused_at().is_some() && versions.get(version).is_some_and(|new| new.ready > 0));
 
-        let is_blocked = is_blocked(&planned, model, deployment);
-        let parts = PartsHealth::Sound;
-        let elapsed = Duration::MAX;
-        let step = RolloutInputs { versions, parts, is_blocked, awaits_checks: false, elapsed, age: elapsed };
+        let step = RolloutInputs {
+            versions,
+            parts: PartsHealth::Sound,
+            is_blocked: is_blocked(&planned, model, deployment),
+            lacks_successor: lacks_successor(
+                &planned,
+                &ModelKey { id: model.clone(), version: version.clone() },
+            ),
+            awaits_checks: false,
+            has_open_checks: false,
+            elapsed: Duration::MAX,
+            age: Duration::MAX,
+            tracing_for: Duration::ZERO,
+        };
         let command = planned.into_command().or_else(|| next_step(&state, model, &step));
         if command.is_some_and(|command| state.apply(state.epoch().0 + 1, command) == CommandOutcome::Applied)
         {

@@ -6,6 +6,7 @@
 
 mod adapters;
 mod availability;
+mod crashes;
 mod division;
 mod forecast;
 mod health;

@@ -6,11 +6,12 @@ use std::time::Duration;
 use helixflow_model::{Epoch, ModelId, NodeId, NodeReport};
 
 use super::adapters::AdapterLoads;
+use super::crashes::{MAX_CRASHES, next_crash};
 use super::health::{RequestHistory, VersionHealth};
 use super::prefill;
 use super::regression::Comparison;
 use super::step::{RolloutInputs, bounded, next_step};
-use crate::placement::{PlacementInputs, PlacementPlan};
+use crate::placement::{PlacementInputs, PlacementPlan, ShortfallReason};
 use crate::state::{ClusterState, Command, Deployment, ModelKey, Move, RolloutPhase, StartStatus};
 
 /// The observations of one deployment.
@@ -22,6 +23,8 @@ struct Observation {
     began: Duration,
     since: Duration,
     history: RequestHistory,
+    /// The time of the crash that calls for a rollback, or else the time at which this leader began to observe.
+    suspected: Duration,
 }
 
 /// Observes the deployments that are rolled out, have not started yet, or have failed.
@@ -54,8 +57,12 @@ impl RolloutMonitor {
             }
 
             let known = known.remove(name).filter(|watched| watched.changed == changed && phase.is_some());
-            let mut observation =
-                known.unwrap_or_else(|| Observation { changed, began: now, ..Observation::default() });
+            let mut observation = known.unwrap_or_else(|| Observation {
+                changed,
+                began: now,
+                suspected: now,
+                ..Observation::default()
+            });
             let versions = observation.history.observe(state, name, observed, &reports);
             let current = versions.get(&deployment.version).cloned().unwrap_or_default();
 
@@ -66,16 +73,33 @@ impl RolloutMonitor {
                 observation.since = now;
             }
 
-            let is_blocked = is_blocked(plan, name, deployment);
-            let elapsed = now.saturating_sub(observation.since);
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
-            let parts = prefill::judge(state, &key, observed, plan, &reports).max(adapters.judge(name));
             let age = now.saturating_sub(observation.began);
-            let step = next_step(
-                state,
-                name,
-                &RolloutInputs { versions, parts, is_blocked, awaits_checks, elapsed, age },
-            );
+            let inputs = RolloutInputs {
+                versions,
+                parts: prefill::judge(state, &key, observed, plan, &reports).max(adapters.judge(name)),
+                is_blocked: is_blocked(plan, name, deployment),
+                lacks_successor: lacks_successor(plan, &key),
+                awaits_checks,
+                has_open_checks: deployment.is_unproven()
+                    && state.due_checks_of(name).any(|due| due.version == key),
+                elapsed: now.saturating_sub(observation.since),
+                age,
+                tracing_for: now.saturating_sub(observation.suspected),
+            };
+
+            // A crash is recorded before anything else is decided, so that the rollout cannot end in the same round.
+            let crash = next_crash(state, name, observed, &reports, age).filter(|_| state.checks_engines());
+            let step = match crash {
+                Some(finding) => {
+                    // Further crashes must not put the rollback off for ever.
+                    if deployment.findings.crashes.untraced() < MAX_CRASHES {
+                        observation.suspected = now;
+                    }
+                    Some(Command::RecordFinding { name: name.clone(), version: key.version, finding })
+                }
+                None => next_step(state, name, &inputs),
+            };
 
             if state.scales_rollouts() && !matches!(step, Some(Command::RollBack { .. })) {
                 steps.extend(record_start(name, deployment, current));
@@ -103,4 +127,11 @@ pub(super) fn is_blocked(plan: &PlacementPlan, name: &ModelId, deployment: &Depl
     let places_one = |step: &Move| matches!(step, Move::PlaceReplica { model, version, .. } if (model, version) == (name, &key.version));
     plan.shortfalls.iter().any(|shortfall| shortfall.model == key && !shortfall.reason.is_temporary())
         && !plan.moves.iter().any(places_one)
+}
+
+/// Returns whether the new version would get no further replica even if its old ones stopped.
+pub(super) fn lacks_successor(plan: &PlacementPlan, new: &ModelKey) -> bool {
+    plan.shortfalls
+        .iter()
+        .any(|shortfall| shortfall.model == *new && shortfall.reason == ShortfallReason::NoSuccessor)
 }

@@ -8,7 +8,7 @@ use helixflow_model::ModelId;
 use super::division::{Division, Version};
 use super::health::{PartsHealth, VersionHealth};
 use super::regression::Comparison;
-use super::{Availability, verdict};
+use super::{Availability, crashes, verdict};
 use crate::state::{ClusterState, Command, Finding, MAX_REASON_BYTES, RolloutPhase, RolloutStep};
 
 /// The time in which every gateway learns that the old version gets no more requests.
@@ -26,12 +26,18 @@ pub(super) struct RolloutInputs {
     pub(super) parts: PartsHealth,
     /// Whether placement has no room for a further replica of the new version.
     pub(super) is_blocked: bool,
+    /// Whether it would have none even if the old replicas stopped.
+    pub(super) lacks_successor: bool,
     /// Whether the canary has yet to pass its checks.
     pub(super) awaits_checks: bool,
+    /// Whether the new version has a check without a result.
+    pub(super) has_open_checks: bool,
     /// The time in this phase; for a canary, since it is ready.
     pub(super) elapsed: Duration,
     /// The time for which this leader has observed the rollout.
     pub(super) age: Duration,
+    /// The time that gateways have had to trace the crashes of the new version to a request.
+    pub(super) tracing_for: Duration,
 }
 
 /// Returns the command that advances the rollout of a deployment, warns of it or rolls it back; `None` while there is nothing to do.
@@ -48,14 +54,20 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
     });
     let (mut new, others): (Vec<_>, Vec<_>) =
         versions.partition(|version| version.name == deployment.version);
-    let new = new.pop()?;
+    let mut new = new.pop()?;
+
+    // A node gives up on an engine that keeps crashing, also if requests are the cause.
+    if deployment.findings.crashes.traced > 0 && deployment.halt_reason().is_some() {
+        new.health.failure = None;
+    }
 
     let old =
         others.iter().map(|version| &version.health).fold(VersionHealth::default(), VersionHealth::plus);
     let can_return = deployment.previous.as_ref().is_some_and(|previous| !previous.is_unproven);
     let defect = match &inputs.parts {
         PartsHealth::Defective(defect) if deployment.is_unproven() => Some(defect.clone()),
-        _ => verdict::defect(&new.health, &old, inputs.elapsed),
+        _ => crashes::defect(deployment, &new.health, inputs.tracing_for)
+            .or_else(|| verdict::defect(&new.health, &old, inputs.elapsed)),
     };
 
     let comparison = Comparison::new(deployment, &inputs.versions);
@@ -111,9 +123,15 @@ fn next_phase(
     let Division { deployment, limits, new: Version { health: new, .. }, old, .. } = division;
     let size = deployment.spec.replicas;
     let elapsed = inputs.elapsed;
-    let is_doubtful =
-        deployment.is_unproven() && (inputs.parts == PartsHealth::Pending || verdict::is_doubtful(new, old));
-    let is_stuck = inputs.is_blocked && new.starting == 0 && new.ready > 0;
+    let is_halted = deployment.halt_reason().is_some();
+    let is_doubtful = is_halted
+        || (deployment.is_unproven()
+            && (inputs.parts == PartsHealth::Pending || verdict::is_doubtful(new, old)));
+
+    // An old replica stops only where its successor can run, unless an admin is taking an unproven version back.
+    let leaves_unproven = deployment.previous.as_ref().is_none_or(|previous| previous.is_unproven);
+    let keeps_old = inputs.lacks_successor && (deployment.is_unproven() || !leaves_unproven);
+    let is_stuck = inputs.is_blocked && new.starting == 0 && new.ready > 0 && !keeps_old;
     let is_complete = new.ready >= size;
     let is_drained = elapsed >= MAX_DRAIN || (elapsed >= MIN_DRAIN && old.open == 0 && old.unknown == 0);
 
@@ -124,9 +142,13 @@ fn next_phase(
         // A model that stops without a verdict gets one when it next starts.
         _ if size == 0 && deployment.is_unproven() && (new.ready == 0 || is_doubtful) => RolloutPhase::Canary,
         _ if size == 0 => return None,
-        RolloutPhase::Draining if new.serving() == 0 && !is_alone => RolloutPhase::Replacing,
+        RolloutPhase::Draining if (new.serving() == 0 || is_halted || keeps_old) && !is_alone => {
+            RolloutPhase::Replacing
+        }
         phase if is_doubtful => phase,
         RolloutPhase::Canary if is_held || !verdict::has_passed(new, old, elapsed) => RolloutPhase::Canary,
+        // The verdict on a version is part of its rollout, for which commands wait.
+        RolloutPhase::Finishing if inputs.has_open_checks && new.ready > 0 => RolloutPhase::Finishing,
         RolloutPhase::Finishing if is_complete || is_stuck => return None,
         _ if is_alone => RolloutPhase::Finishing,
         RolloutPhase::Canary => RolloutPhase::Replacing,

@@ -81,6 +81,9 @@ impl ClusterState {
             return if blocked.size() < before { CommandOutcome::Applied } else { CommandOutcome::Unchanged };
         };
 
+        self.trace_crashes(&request);
+
+        let blocked = &mut self.blocked_requests;
         let own = || blocked.values().filter(|entry| entry.tenant == request.tenant);
         let dropped = if own().count() >= MAX_OF_TENANT {
             own().min_by_key(|entry| entry.until)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use helixflow_model::{
     AdapterWeights, DeploymentSpec, Epoch, ModelId, ModelSource, ModelSpec, PrefillScaling, ReplicaTemplate,
-    RolloutStrategy, TenantId, WeightChunk,
+    RolloutStrategy, TenantId, VersionCheck, WeightChunk,
 };
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +81,9 @@ pub struct Rollout {
     pub old_replicas: u32,
     /// Whether it returns to an earlier version.
     pub is_rollback: bool,
+    /// Whether the last old replica may stop before its successor is ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allows_downtime: bool,
 }
 
 /// The phases of a rollout, in their order.
@@ -105,6 +108,29 @@ pub struct DeploymentChange {
     pub spec: DeploymentSpec,
     /// The model version that the template stands for.
     pub version: TargetVersion,
+    /// The parts of the change that are no settings.
+    #[serde(default, skip_serializing_if = "ChangeOptions::is_empty")]
+    pub options: ChangeOptions,
+}
+
+/// The parts of a change that hold for its version or its rollout alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChangeOptions {
+    /// The engine check that nodes make for the version from now on; `None` leaves it as it is.
+    pub engine_check: Option<VersionCheck>,
+    /// Whether the rollout may stop the last old replica before its successor is ready.
+    pub allows_downtime: bool,
+    /// Whether a rollout that a crash has halted goes on.
+    pub resumes: bool,
+    /// Compare and set for an implied deployment, which records no changes: its version and its replicas.
+    pub expected_implied: Option<(String, u32)>,
+}
+
+impl ChangeOptions {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The model version of a changed deployment.
@@ -130,6 +156,12 @@ pub struct RolloutStep {
     pub phase: Option<RolloutPhase>,
     /// The number of replicas and the traffic of each version.
     pub versions: BTreeMap<String, (u32, Traffic)>,
+}
+
+impl Rollout {
+    pub(super) const fn new(phase: RolloutPhase, old_replicas: u32, is_rollback: bool) -> Self {
+        Self { phase, old_replicas, is_rollback, allows_downtime: false }
+    }
 }
 
 impl TargetVersion {
@@ -166,6 +198,11 @@ impl Deployment {
     /// Whether a rollout still has to prove the version.
     pub fn is_unproven(&self) -> bool {
         self.rollout.is_some_and(|rollout| !rollout.is_rollback)
+    }
+
+    /// Returns the crash that has halted the rollout, until an admin resumes it.
+    pub fn halt_reason(&self) -> Option<&str> {
+        self.findings.crashes.halt_reason.as_deref().filter(|_| self.is_unproven())
     }
 
     /// Returns the percentage of requests at which the rollout pauses. A rollback never does.

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use helixflow_model::{DeploymentSpec, Epoch, ModelId, ModelSpec};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, Deployment, DeploymentChange, Field, MAX_REASON_BYTES,
-    ModelKey, Revision, Rollout, RolloutFindings, RolloutPhase, RolloutStep, ScalingRecord, StartStatus,
-    TargetVersion, Traffic, VersionSettings, replicas_after_change,
+    ChangeOptions, ClusterState, CommandOutcome, CommandRefusal, Deployment, DeploymentChange, Field,
+    MAX_REASON_BYTES, ModelKey, Revision, Rollout, RolloutCrashes, RolloutFindings, RolloutPhase,
+    RolloutStep, ScalingRecord, StartStatus, TargetVersion, Traffic, VersionSettings, replicas_after_change,
 };
 
 type Outcome = Result<CommandOutcome, CommandRefusal>;
@@ -71,15 +71,18 @@ impl ClusterState {
         before: Option<Deployment>,
         change: &DeploymentChange,
     ) -> Result<(), CommandRefusal> {
-        let DeploymentChange { expected, spec, version } = change;
+        let DeploymentChange { expected, spec, version, options } = change;
         spec.check_limits().map_err(|_| CommandRefusal::InvalidField { field: Field::Deployment })?;
-        if before.as_ref().map_or(Epoch(0), |before| before.changed) != *expected {
+        if !is_as_expected(before.as_ref(), *expected, options) {
             return Err(CommandRefusal::DeploymentChanged { name: name.clone() });
         }
 
         self.check_names(name, &spec.aliases)?;
         let key = ModelKey { id: name.clone(), version: version.name().to_owned() };
         self.add_target(&key, change)?;
+        if let Some(check) = &options.engine_check {
+            self.set_engine_check(&key, check)?;
+        }
 
         let replicas = replicas_after_change(before.as_ref(), spec, &key.version);
         let prefill = spec.prefill.after(before.as_ref().map(|deployment| deployment.spec.prefill));
@@ -99,14 +102,20 @@ impl ClusterState {
 
         if let Some(mut before) = before {
             before.findings.regression = None;
+            if options.resumes {
+                before.findings.crashes.halt_reason = None;
+            }
+
             if (&before.spec, &before.version) == (&next.spec, &next.version) {
                 if before.changed > Epoch(0) {
+                    allow_downtime(&mut before, options);
                     self.deployments.insert_mut(name.clone(), Deployment { rollback_reason: None, ..before });
                 }
                 return Ok(());
             }
 
             self.continue_from(before, &mut next);
+            allow_downtime(&mut next, options);
         }
 
         self.put_deployment(name, next)
@@ -139,7 +148,7 @@ impl ClusterState {
             previous.replicas = next.spec.replicas;
         }
 
-        next.rollout = Some(Rollout { phase, old_replicas: previous.replicas, is_rollback });
+        next.rollout = Some(Rollout::new(phase, previous.replicas, is_rollback));
         next.previous = Some(previous);
         next.findings = before.findings.before_rollout_to(&next.version);
     }
@@ -194,6 +203,7 @@ impl ClusterState {
                 traffic: Traffic::NONE,
                 chunks: chunks.clone(),
                 max_staleness_s: None,
+                engine_check: None,
             };
             settings.check()?;
             self.put_version_settings(key.clone(), settings);
@@ -214,7 +224,7 @@ impl ClusterState {
         deployment.scaling.draining.clear();
         deployment.prune_findings();
 
-        let first = Rollout { phase: RolloutPhase::Canary, old_replicas, is_rollback: false };
+        let first = Rollout::new(RolloutPhase::Canary, old_replicas, false);
         deployment.rollout = is_needed.then(|| deployment.rollout.unwrap_or(first));
         if self.versions(name).first().is_none_or(|(newest, _)| **newest != target)
             || self.added(&target) == Epoch(0)
@@ -311,14 +321,14 @@ impl ClusterState {
             Some(_) => RolloutPhase::Draining,
             None => RolloutPhase::Replacing,
         };
-        deployment.rollout =
-            Some(Rollout { phase, old_replicas: left.replicas, is_rollback: !previous.is_unproven });
+        deployment.rollout = Some(Rollout::new(phase, left.replicas, !previous.is_unproven));
         deployment.restore(Revision { replicas, ..previous });
 
         deployment.start = self.before_first_start();
         deployment.previous = reason.is_none().then_some(left);
         deployment.rollback_reason = reason;
         deployment.findings.regression = None;
+        deployment.findings.crashes = RolloutCrashes::default();
         deployment.spec.rollout.canary_percent = None;
         self.all_or_nothing(|draft| draft.put_deployment(name, deployment))
     }
@@ -391,6 +401,21 @@ impl ClusterState {
             next.restore(implied.revision());
             self.deployments.insert_mut(name.clone(), next);
         }
+    }
+}
+
+/// Returns whether a deployment is still the one from which a change was made.
+fn is_as_expected(present: Option<&Deployment>, expected: Epoch, options: &ChangeOptions) -> bool {
+    let version_and_size = present.map(|deployment| (deployment.version.clone(), deployment.spec.replicas));
+
+    present.map_or(Epoch(0), |deployment| deployment.changed) == expected
+        && (options.expected_implied.is_none() || options.expected_implied == version_and_size)
+}
+
+/// The permission is a part of the rollout, and so ends with it.
+fn allow_downtime(deployment: &mut Deployment, options: &ChangeOptions) {
+    if let Some(rollout) = &mut deployment.rollout {
+        rollout.allows_downtime |= options.allows_downtime;
     }
 }
 

@@ -9,7 +9,7 @@ use helixflow_model::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterState, Command, DeploymentChange, Move, MoveReason, NodeHealth, NodeUuid, RolloutPhase,
+    ClusterState, Command, DeploymentChange, Finding, Move, MoveReason, NodeHealth, NodeUuid, RolloutPhase,
     RolloutStep, ScalingStep, SharedMap, level::FLEET_OPERATIONS,
 };
 
@@ -243,6 +243,10 @@ impl ClusterState {
                 ("ModelRemoved", model, format!("an admin removed version {version}"))
             }
             Command::RecordHandover { record } => return Some(record.event()),
+            Command::RecordFinding { name, finding: Finding::Crash { description, .. }, .. } => {
+                let message = format!("the rollout is halted, because {description}");
+                return Some(ClusterEvent::of_model("RolloutHalted", name, message).warning_if(true));
+            }
             Command::RecordFinding { name, version, finding } => {
                 let after = self.with_finding(name, version, finding.clone()).ok()?.findings.regression;
                 let message = after.filter(|_| self.deployments[name].findings.regression.is_none())?;

@@ -1,4 +1,4 @@
-//! The leader's findings about a deployment's versions: the results of their quick checks, and a regression.
+//! The leader's findings about a deployment's versions: the results of their quick checks, a regression, and crashes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,8 @@ use helixflow_model::{ModelId, ModelTask};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterState, Command, CommandOutcome, CommandRefusal, Deployment, Field, MAX_REASON_BYTES, ModelKey,
+    ClusterState, Command, CommandOutcome, CommandRefusal, CrashId, Deployment, Field, MAX_REASON_BYTES,
+    ModelKey, RolloutCrashes,
 };
 
 /// The attempts in a row after which a check has failed. A single one also fails by chance, as under a burst of load.
@@ -58,6 +59,9 @@ pub struct RolloutFindings {
     checks: BTreeMap<String, BTreeMap<QuickCheck, CheckRecord>>,
     /// How the current version is worse than the previous one. The next `apply` dismisses it.
     pub regression: Option<String>,
+    /// The crashes of the current version during its rollout.
+    #[serde(default, skip_serializing_if = "RolloutCrashes::is_empty")]
+    pub crashes: RolloutCrashes,
 }
 
 /// One result of the leader's observations.
@@ -74,6 +78,13 @@ pub enum Finding {
     },
     /// The version is worse than the previous one, and is not rolled back for it.
     Regression(String),
+    /// An engine of the version has crashed before its rollout was complete.
+    Crash {
+        /// The crash.
+        id: CrashId,
+        /// The node and the error of the crash.
+        description: String,
+    },
 }
 
 /// An attempt at a check that a ready replica of a version is to get.
@@ -99,7 +110,7 @@ impl DueCheck {
 
 impl RolloutFindings {
     pub(super) fn is_empty(&self) -> bool {
-        self.checks.is_empty() && self.regression.is_none()
+        self.checks.is_empty() && self.regression.is_none() && self.crashes.is_empty()
     }
 
     fn of(&self, version: &str, check: QuickCheck) -> CheckRecord {
@@ -109,7 +120,7 @@ impl RolloutFindings {
     /// Returns the findings for a rollout to a version, which an earlier attempt must not judge.
     pub(super) fn before_rollout_to(mut self, version: &str) -> Self {
         self.checks.remove(version);
-        Self { regression: None, ..self }
+        Self { regression: None, crashes: RolloutCrashes::default(), ..self }
     }
 }
 
@@ -130,7 +141,7 @@ impl Deployment {
     }
 
     /// Describes a check that the previous version has passed and the current one has failed.
-    pub(crate) fn failed_check(&self) -> Option<String> {
+    pub fn failed_check(&self) -> Option<String> {
         self.required_checks().filter(|(_, record)| record.is_decided()).find_map(|(check, record)| {
             let times = record.attempts;
             let failure = record.failure?;
@@ -185,13 +196,18 @@ impl ClusterState {
         let stale = || CommandRefusal::DeploymentChanged { name: name.clone() };
         let mut next = self.deployments.get(name).cloned().ok_or_else(stale)?;
         match finding {
-            Finding::Regression(text) | Finding::Check { failure: Some(text), .. }
+            Finding::Regression(text)
+            | Finding::Check { failure: Some(text), .. }
+            | Finding::Crash { description: text, .. }
                 if text.len() > MAX_REASON_BYTES =>
             {
                 return Err(CommandRefusal::InvalidField { field: Field::Deployment });
             }
             Finding::Regression(text) if next.version == version => next.findings.regression = Some(text),
-            Finding::Regression(_) => return Err(stale()),
+            Finding::Crash { id, description } if next.version == version && next.is_unproven() => {
+                next.findings.crashes.record(id, description);
+            }
+            Finding::Regression(_) | Finding::Crash { .. } => return Err(stale()),
             Finding::Check { check, attempt, failure } => {
                 let is_due = |(of, open, record): (&str, QuickCheck, CheckRecord)| {
                     (of, open, record.attempts) == (version, check, attempt)

@@ -5,7 +5,9 @@
 
 use helixflow_model::{CoordinatorId, FeatureLevel, LaunchOptions, ModelSource, ModelSpec, NodeInventory};
 
-use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
+use super::{
+    ClusterState, Command, DeploymentChange, Finding, Move, MoveReason, TargetVersion, legacy::Frozen,
+};
 
 /// The level of this build. A new command, or a new field or variant inside a command, needs a level that no release has.
 /// No release has level 13 yet, so such a change takes that level.
@@ -46,7 +48,7 @@ const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
 /// The level of release 0.1.6: recipes say how their models read chats, the state has a log of problems, stops name their evidence,
 /// decisions name their term, the clock can be set back, a restored cluster adopts engines, blocks cover conversations and can be lifted,
-/// admins restart replicas, and the leader checks each replica.
+/// admins restart replicas, the leader checks each replica, versions have images and engine checks, and crashes halt rollouts.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
@@ -68,6 +70,7 @@ impl Command {
                 RELEASE_0_1_6
             }
             Self::SetRestarts { .. } | Self::RecordVerdict { .. } => RELEASE_0_1_6,
+            Self::RecordFinding { finding: Finding::Crash { .. }, .. } => RELEASE_0_1_6,
             Self::Decision { command, .. } => command.level().max(RELEASE_0_1_6),
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
@@ -146,14 +149,21 @@ fn level_of_plan(moves: &[Move]) -> FeatureLevel {
 }
 
 fn level_of_settings(settings: &super::VersionSettings) -> FeatureLevel {
-    if settings.node_selector.is_empty() { OPERATOR_SETTINGS } else { DEPLOYMENTS }
+    if settings.engine_check.is_some() {
+        RELEASE_0_1_6
+    } else if settings.node_selector.is_empty() {
+        OPERATOR_SETTINGS
+    } else {
+        DEPLOYMENTS
+    }
 }
 
-fn level_of_change(DeploymentChange { spec, version, .. }: &DeploymentChange) -> FeatureLevel {
+fn level_of_change(DeploymentChange { spec, version, options, .. }: &DeploymentChange) -> FeatureLevel {
     let has_new_keys = spec.any_numerics.is_some() || spec.fallback.is_some() || spec.base.is_some();
     let judges_regressions =
         spec.rollout.rollback_on_regression || spec.rollout.max_slowdown_percent.is_some();
     let own = match spec.autoscaling {
+        _ if !options.is_empty() => RELEASE_0_1_6,
         _ if judges_regressions => RELEASE_0_1_5,
         _ if has_new_keys || !spec.template.parallelism.is_empty() => RELEASE_0_1_4,
         Some(_) => AUTOSCALING,
@@ -173,6 +183,7 @@ fn level_of_launch(launch: &LaunchOptions) -> FeatureLevel {
         .is_some_and(|pool| launch.sleep || launch.lora.is_some() || !pool.parallelism.is_empty());
 
     match launch.tool_call_parser.as_deref() {
+        _ if launch.image.is_some() => RELEASE_0_1_6,
         _ if has_new_pool || launch.trust_remote_code.is_some() || launch.kv_cache.is_some() => RELEASE_0_1_5,
         parser if has_features || parser == Some("python") => RELEASE_0_1_4,
         _ if launch.is_empty() => BASE,
@@ -275,6 +286,11 @@ impl ClusterState {
 
     /// Whether every coordinator can store the conversation of a blocked request.
     pub fn blocks_conversations(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator can store the engine check of a version, and the crashes of its rollout.
+    pub fn checks_engines(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_6
     }
 

@@ -12,8 +12,10 @@ mod blocked_requests;
 mod clock;
 mod command;
 mod coordinators;
+mod crashes;
 mod deployment;
 mod deployments;
+mod engine_checks;
 mod events;
 mod evidence;
 mod findings;
@@ -69,8 +71,10 @@ pub use batches::{
 };
 pub use blocked_requests::BlockedRequest;
 pub use command::{Command, Move, MoveReason};
+pub use crashes::{CrashId, RolloutCrashes};
 pub use deployment::{
-    Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus, TargetVersion,
+    ChangeOptions, Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus,
+    TargetVersion,
 };
 pub use events::{ClusterEvent, HandoverRecord, MAX_EVENTS};
 pub use findings::{CHECK_ATTEMPTS, DueCheck, Finding, QuickCheck, RolloutFindings};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{
-    NodeId, NodeLabels, Priority, Region, ReplicaTemplate, SchedulingState, TenantId, WeightChunk,
-    check_labels,
+    NodeId, NodeLabels, Priority, Region, ReplicaTemplate, SchedulingState, TenantId, VersionCheck,
+    WeightChunk, check_labels,
 };
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +60,9 @@ pub struct VersionSettings {
     /// The labels that a node must have to get a replica.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_selector: NodeLabels,
+    /// The check that a node makes of its engine before it gets a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine_check: Option<VersionCheck>,
 }
 
 /// The percentage of a model's requests that a version gets if it is newer than the others that answer. The older ones get the
@@ -87,6 +90,7 @@ static NOT_SET: VersionSettings = VersionSettings {
     chunks: Vec::new(),
     max_staleness_s: None,
     node_selector: BTreeMap::new(),
+    engine_check: None,
 };
 
 impl VersionSettings {

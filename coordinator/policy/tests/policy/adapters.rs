@@ -24,6 +24,7 @@ pub(crate) fn adapter_of(base: &str) -> DeploymentSpec {
 pub(crate) fn put_adapter(state: &mut ClusterState, name: &str, spec: DeploymentSpec, weights: u8) -> bool {
     let expected = state.adapters().get(&model(name)).map_or(Epoch(0), |adapter| adapter.changed);
     let change = DeploymentChange {
+        options: Default::default(),
         expected,
         spec,
         version: TargetVersion::Adapter(Box::new(AdapterWeights::fixture(weights))),

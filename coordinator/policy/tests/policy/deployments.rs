@@ -63,6 +63,7 @@ fn a_model_without_a_deployment_implies_one_whose_changes_keep_its_replicas() {
     for (priority, outcome) in [(0, CommandOutcome::Unchanged), (5, CommandOutcome::Applied)] {
         let spec = DeploymentSpec { priority, ..implied.spec.clone() };
         let change = DeploymentChange {
+            options: Default::default(),
             expected: Epoch(0),
             spec,
             version: TargetVersion::Known(implied.version.clone()),

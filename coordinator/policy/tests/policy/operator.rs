@@ -1,5 +1,5 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, adapters, fallbacks, groups, prefill pools, power budgets, batches, lost members, lost nodes and elections, and compares the fleet with a record of the admin's commands.
+//! versions, nodes that lack an image, adapters, fallbacks, groups, prefill pools, power budgets, batches, lost members, lost nodes and elections, and compares the fleet with a record of the admin's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +9,15 @@ use helixflow_model::{
 };
 use helixflow_policy::deployment_setup::change_to;
 use helixflow_policy::state::{
-    ClusterState, Command, CommandOutcome, Deployment, ModelKey, NodeHealth, RolloutPhase, TargetVersion,
+    ChangeOptions, ClusterState, Command, CommandOutcome, Deployment, ModelKey, NodeHealth, RolloutPhase,
+    TargetVersion,
 };
 use helixflow_policy::validation::{Problem, problems};
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 
 use crate::adapters::adapter_of;
-use crate::deploy::settings;
+use crate::deploy::{settings, steer};
 use crate::operator_steps::{Action, BROKEN, GOOD, MODELS, REGRESSED, Size, Step, any_step};
 use crate::power::feed;
 use crate::serving_fleet::{Engine, Fleet};
@@ -25,6 +26,8 @@ use crate::validation::{applying, exported, propose};
 
 /// The GPUs of the nodes. All but the first two are cordoned until the end.
 const NODES: [u32; 6] = [2, 3, 8, 8, 8, 8];
+/// The nodes that cannot pull an image.
+const WITHOUT_IMAGE: [NodeId; 2] = [NodeId(1), NodeId(3)];
 const IDLE_DELAY_S: u32 = 5;
 /// The ticks in which the leader must have divided the traffic anew.
 const REACTION: u32 = 3;
@@ -109,6 +112,7 @@ impl Asked {
 impl Trial {
     fn new() -> Self {
         let mut trial = Self { fleet: Fleet::new(&NODES), asked: BTreeMap::new(), ticks: 0 };
+        trial.fleet.lacks_image = WITHOUT_IMAGE.into();
         (3..=NODES.len() as u64).for_each(|node| trial.schedule(node, SchedulingState::Cordoned));
         trial
     }
@@ -152,6 +156,14 @@ impl Trial {
                 assert_eq!(propose(state, command).is_ok(), is_valid);
                 asked.spec = if is_valid { spec } else { asked.spec.clone() };
             }
+            (Action::Resume | Action::AllowDowntime, Some(_)) => {
+                let resumes = matches!(action, Action::Resume);
+                steer(
+                    state,
+                    name,
+                    ChangeOptions { resumes, allows_downtime: !resumes, ..Default::default() },
+                );
+            }
             (Action::Remove, _) => self.remove(name),
             (Action::Adapt(weights), _) => return self.adapt(name, *weights),
             (Action::Recipe(is_added), _) => return set_recipe(state, &id, *is_added),
@@ -176,7 +188,14 @@ impl Trial {
                 set_health(state, *node, *health);
                 return self.asked.values_mut().for_each(|asked| asked.is_canary_alone = true);
             }
-            (Action::Scale(_) | Action::RollBack | Action::FallBack(_), None)
+            (
+                Action::Scale(_)
+                | Action::RollBack
+                | Action::FallBack(_)
+                | Action::Resume
+                | Action::AllowDowntime,
+                None,
+            )
             | (Action::RemovePrevious, _) => {}
         }
 
@@ -294,6 +313,7 @@ impl Trial {
                 check_promotion(fleet, &id, asked, now)?;
                 check_traffic(fleet, &id, asked)?;
                 check_adapter(fleet, name, asked)?;
+                check_image(fleet, &id)?;
             }
         }
 
@@ -386,8 +406,8 @@ impl Trial {
 
             let versions = [asked.version(), &asked.stable];
             let has_room = |version: &str| {
-                usable.iter().filter(|gpus| **gpus >= gpus_of(version)).count()
-                    > usize::from(version == "pair")
+                let with_image = usable.iter().skip(usize::from(version == "image"));
+                with_image.filter(|gpus| **gpus >= gpus_of(version)).count() > usize::from(version == "pair")
             };
             let could_run = versions.iter().all(|version| GOOD.contains(version) && has_room(version));
             ensure(
@@ -500,6 +520,21 @@ fn check_guard(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deployment)
     )
 }
 
+fn check_image(fleet: &Fleet, id: &ModelId) -> Result<(), String> {
+    let replicas = fleet
+        .state
+        .replicas()
+        .values()
+        .filter(|replica| replica.model.id == *id && replica.model.version == "image");
+    let mut nodes = replicas.flat_map(|replica| &replica.shards).map(|shard| shard.node);
+
+    ensure(
+        nodes.all(|node| !WITHOUT_IMAGE.contains(&node)),
+        "a replica is placed without its image",
+        id.as_str(),
+    )
+}
+
 fn check_adapter(fleet: &Fleet, name: &str, asked: &Asked) -> Result<(), String> {
     let id = model(&format!("{name}-lora"));
     let weights = fleet.state.adapters().get(&id).map(|adapter| adapter.weights.clone());
@@ -546,6 +581,8 @@ fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deploym
             id.as_str(),
         )?;
 
+        ensure(now.version != "dies", "a version that has crashed is promoted", id.as_str())?;
+
         let has_evidence = !has_requests || asked.has_answered.contains(&now.version);
         ensure(has_evidence, "a version that answers nothing is promoted", id.as_str())?;
     }
@@ -563,7 +600,7 @@ fn check_traffic(fleet: &Fleet, id: &ModelId, asked: &mut Asked) -> Result<(), S
 
     // Routing prefers a canary to an error.
     let is_fallback = asked.is_canary_alone
-        || asked.stable == "crashes"
+        || ["crashes", "dies"].contains(&asked.stable.as_str())
         || (lacks_stable && !asked.caps.contains_key(asked.version()));
     asked.excess = if is_within || is_fallback { 0 } else { asked.excess + 1 };
     ensure(asked.excess <= REACTION, "a version gets more traffic than was asked for", id.as_str())

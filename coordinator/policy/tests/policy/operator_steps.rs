@@ -5,8 +5,8 @@ use helixflow_policy::state::NodeHealth;
 use proptest::prelude::*;
 
 pub(crate) const MODELS: [&str; 3] = ["x", "y", "z"];
-pub(crate) const GOOD: [&str; 6] = ["a", "b", "wide", "pair", "split", "split2"];
-pub(crate) const BROKEN: [&str; 3] = ["crashes", "hangs", "errs"];
+pub(crate) const GOOD: [&str; 7] = ["a", "b", "image", "wide", "pair", "split", "split2"];
+pub(crate) const BROKEN: [&str; 4] = ["crashes", "dies", "hangs", "errs"];
 /// They answer, and are worse for agents.
 pub(crate) const REGRESSED: [&str; 2] = ["toolless", "garbles"];
 
@@ -27,6 +27,10 @@ pub(crate) enum Action {
     },
     Scale(u32),
     RollBack,
+    /// Goes on with a rollout that a crash has halted.
+    Resume,
+    /// Lets the present rollout stop the last replica.
+    AllowDowntime,
     Remove,
     /// Removes the version that a rollback would lead to.
     RemovePrevious,
@@ -76,6 +80,8 @@ pub(crate) fn any_step() -> impl Strategy<Value = Step> {
         10 => apply,
         4 => (0..5_u32).prop_map(Action::Scale),
         2 => Just(Action::RollBack),
+        1 => Just(Action::Resume),
+        1 => Just(Action::AllowDowntime),
         2 => Just(Action::Remove),
         1 => Just(Action::RemovePrevious),
         2 => prop::option::weighted(0.8, prop::sample::select(&MODELS[..])).prop_map(Action::FallBack),

@@ -20,7 +20,7 @@ use strum::VariantArray;
 
 use crate::capacity::{GPU_TOKENS, PREFILL_RATE, quarter_of};
 use crate::deploy::{autoscaled, settings};
-use crate::serving_fleet::Fleet;
+use crate::serving_fleet::{Engine, Fleet};
 use crate::support::{apply, model, set_health};
 
 const START: Duration = Duration::from_mins(4);
@@ -254,6 +254,50 @@ fn a_restarted_node_leaves_the_model_short_of_a_replica() {
 }
 
 #[test]
+fn a_halted_rollout_names_both_ways_on() {
+    let mut watched = Watched::serving(2, settings("1", 2, 1));
+    watched.fleet.deploy("m", settings("2", 2, 1));
+
+    let is_canary = |engine: &Engine| engine.key.version == "2" && engine.phase == ShardPhase::Ready;
+    let canary = loop {
+        watched.fleet.tick();
+        if let Some((fence, _)) = watched.fleet.engines.iter().find(|(_, engine)| is_canary(engine)) {
+            break *fence;
+        }
+    };
+    watched.fleet.crash(canary);
+    watched.run(10);
+
+    watched.assert_listed("the rollout of m is halted, because version 2 crashed on node-");
+    watched.assert_listed("`helixflow model rollback m`, or go on with `helixflow model resume m`");
+}
+
+#[test]
+fn two_flags_in_one_item_that_an_earlier_release_has_stored_are_only_warned_of() {
+    let joined = vec!["--block-size=128 --enforce-eager".to_owned()];
+
+    let mut spec = settings("1", 1, 1);
+    spec.template.engine = Some("vllm".to_owned());
+    spec.template.launch.engine_args.clone_from(&joined);
+
+    let mut watched = Watched::serving(2, settings("1", 1, 1));
+    watched.fleet.deploy("stored", spec);
+    watched.run(5);
+
+    let mut recipe = crate::recipes::recipe("harbour");
+    recipe.settings[0].arguments = joined;
+    watched.command(Command::SetRecipe { name: "harbour".to_owned(), recipe: Some(recipe) });
+
+    let listed = watched.listed();
+    assert_eq!(
+        listed.iter().filter(|text| text.contains("make --enforce-eager an item")).count(),
+        2,
+        "{listed:?}"
+    );
+    assert_eq!(watched.fleet.versions(), "1 m@1, 1 stored@1");
+}
+
+#[test]
 fn allowed_downtime_is_no_problem_within_the_measured_start() {
     let mut watched = Watched::serving(1, with_downtime("1", 1));
     watched.fleet.deploy("m", with_downtime("2", 1));
@@ -403,8 +447,14 @@ fn each_crash_is_an_event_but_only_the_first_is_a_message() {
         watched.change_report = Box::new(move |report| {
             let last_error = "its error has the type OutOfMemoryError".to_owned();
             let age = Duration::ZERO;
-            report.crashes =
-                vec![EngineCrashes { model: model("m"), count, first_age: age, last_age: age, last_error }];
+            report.crashes = vec![EngineCrashes {
+                latest: Vec::new(),
+                model: model("m"),
+                count,
+                first_age: age,
+                last_age: age,
+                last_error,
+            }];
         });
         told.extend(watched.run(5));
     }

@@ -5,18 +5,20 @@
 //! `hangs…` answers none, and `flaky` fails its first two starts. One that ends in `sglang` needs its prefill replicas.
 //! `rejects…` refuses every adapter, `offline…` cannot download one, and the prefill replicas of `split-crashes…` fail to start.
 //! `toolless…` fails the check of tool calls, `babbles…` that of chats, and `shaky…` two attempts at each. `garbles…` breaks half of its
-//! tool calls, and `slow…` takes twice the time for a token.
+//! tool calls, and `slow…` takes twice the time for a token. `dies…` crashes a second after each start, and `image…` has an image that
+//! nodes must pull.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
-    AdapterFailure, AdapterLoad, CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId,
-    NodeReport, PowerReport, RankReport, ReplicaRole, RequestCounts, ShardPhase, ShardReport, WeightsId,
+    AdapterFailure, AdapterLoad, CoordinatorId, DeploymentSpec, EngineCrash, EngineCrashes, EngineFitness,
+    EngineVerdict, Fence, LoadReport, ModelId, NodeId, NodeReport, PowerReport, RankReport, ReplicaRole,
+    RequestCounts, ShardPhase, ShardReport, StandbyReport, WeightsId,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
-use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
+use helixflow_policy::placement::{FailureLog, PlacementInputs, engine_obstacles, plan};
 use helixflow_policy::power::{PoweredNode, supply_limits};
 use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{
@@ -186,6 +188,12 @@ pub(crate) struct Fleet {
     pub(crate) noise: u64,
     /// The share of broken tool calls of a healthy version.
     pub(crate) broken_permille: u64,
+    /// The nodes that cannot pull any image.
+    pub(crate) lacks_image: BTreeSet<NodeId>,
+    /// The nodes that are still pulling.
+    pub(crate) pulls_image: BTreeSet<NodeId>,
+    /// All crashes of ready engines, each with its time.
+    crashes: Vec<(NodeId, ModelId, Duration, EngineCrash)>,
 }
 
 impl Fleet {
@@ -270,6 +278,59 @@ impl Fleet {
         shares
     }
 
+    /// Lets a ready engine crash. Its node starts it again.
+    pub(crate) fn crash(&mut self, fence: Fence) {
+        let engine = self.engines.get_mut(&fence).unwrap();
+        engine.phase = ShardPhase::Loading;
+        engine.age = 0;
+        engine.requests.clear();
+
+        let replica = &self.state.replicas()[&fence.replica];
+        let crash = EngineCrash {
+            number: self.crashes.len() as u32 + 1,
+            version: engine.key.version.clone(),
+            epoch: replica.placed,
+            age: Duration::ZERO,
+            blamed: None,
+        };
+        self.crashes.push((replica.shards[0].node, engine.key.id.clone(), self.now, crash));
+    }
+
+    fn crashes_on(&self, node: NodeId) -> Vec<EngineCrashes> {
+        let mut by_model: BTreeMap<&ModelId, Vec<EngineCrash>> = BTreeMap::new();
+        for (_, model, time, crash) in self.crashes.iter().filter(|(own, ..)| *own == node) {
+            by_model.entry(model).or_default().push(EngineCrash { age: self.now - *time, ..crash.clone() });
+        }
+
+        let series = |(model, mut all): (&ModelId, Vec<EngineCrash>)| EngineCrashes {
+            model: model.clone(),
+            count: all.len() as u32,
+            first_age: all[0].age,
+            last_age: all[all.len() - 1].age,
+            last_error: "the engine exited".to_owned(),
+            latest: all.split_off(all.len().saturating_sub(4)),
+        };
+        by_model.into_iter().map(series).collect()
+    }
+
+    fn verdicts_of(&self, node: NodeId) -> StandbyReport {
+        let fitness = if self.lacks_image.contains(&node) {
+            EngineFitness::Unfit
+        } else if self.pulls_image.contains(&node) {
+            EngineFitness::Pending
+        } else {
+            EngineFitness::Fit
+        };
+
+        let verdicts = self.state.checked_pools().map(|pool| EngineVerdict {
+            model: pool.key.id.clone(),
+            version: pool.key.version.clone(),
+            fitness,
+            detail: String::new(),
+        });
+        StandbyReport { engine_verdicts: Some(verdicts.collect()), ..Default::default() }
+    }
+
     fn run_engines(&mut self) {
         let mut before = std::mem::take(&mut self.engines);
         for (id, replica) in self
@@ -312,6 +373,13 @@ impl Fleet {
         for Engine { key, requests, .. } in before.values() {
             self.interrupted += requests.len();
             self.cut_off += if self.serving(key).next().is_some() { 0 } else { requests.len() };
+        }
+
+        let is_dying = |engine: &Engine| engine.has_fault("dies") && engine.age >= self.start_ticks + 2;
+        let dying: Vec<Fence> =
+            self.engines.iter().filter(|(_, engine)| is_dying(engine)).map(|(fence, _)| *fence).collect();
+        for fence in dying {
+            self.crash(fence);
         }
 
         let is_ready = |engine: &&Engine| engine.key.id.as_str() == "m" && engine.phase == ShardPhase::Ready;
@@ -386,7 +454,8 @@ impl Fleet {
                 rated: 700 * self.state.nodes()[node].inventory.gpus.len() as u32,
                 ..PowerReport::default()
             };
-            (*node, NodeReport { power: Some(power), ..NodeReport::fixture(*node, region("a")) })
+            let crashes = self.crashes_on(*node);
+            (*node, NodeReport { power: Some(power), crashes, ..NodeReport::fixture(*node, region("a")) })
         };
 
         let mut reports: BTreeMap<_, _> = self.state.nodes().keys().map(empty).collect();
@@ -449,7 +518,12 @@ impl Fleet {
         let decode_only = shards.clone().filter(|(shard, _)| shard.role == Some(ReplicaRole::DecodeOnly));
         let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
         let nodes = PoweredNode::all(&self.state, |node| Some((reports.get(&node)?, Duration::ZERO)));
+
+        let verdicts: Vec<_> = reports.keys().map(|node| (*node, self.verdicts_of(*node))).collect();
+        let verdicts: Vec<_> = verdicts.iter().map(|(node, report)| (*node, Some(report))).collect();
+
         let mut inputs = PlacementInputs {
+            engine_obstacles: engine_obstacles(&self.state, &verdicts),
             power: supply_limits(self.state.power(), &nodes),
             live: reports.keys().copied().collect(),
             ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),

@@ -227,6 +227,7 @@ fn any_settings() -> impl Strategy<Value = VersionSettings> {
     let chunk = |(size, layer)| WeightChunk { size: Bytes(size), sha256: "0".repeat(64), layer };
     (regions, any_traffic(), chunks).prop_map(move |(regions, traffic, chunks)| VersionSettings {
         node_selector: Default::default(),
+        engine_check: None,
         regions,
         traffic,
         chunks: chunks.into_iter().map(chunk).collect(),

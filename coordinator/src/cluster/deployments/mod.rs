@@ -1,8 +1,11 @@
 //! `DeploymentService`: turns the deployments of a request into one command, and reports their rollouts.
 
 mod cache_proposals;
+mod edit;
+mod edit_request;
 mod resolve;
 mod setup;
+mod sources;
 mod status;
 
 use std::sync::Arc;
@@ -14,17 +17,22 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::deployment_service_server::DeploymentService;
 use helixflow_proto::v1::{
-    ApplyDeploymentsRequest, ApplyDeploymentsResponse, ListDeploymentsRequest, ListDeploymentsResponse,
-    ListRecipesRequest, ListRecipesResponse, RollBackDeploymentRequest, RollBackDeploymentResponse,
-    SetRecipeRequest, SetRecipeResponse,
+    AppliedDeployment, ApplyDeploymentsRequest, ApplyDeploymentsResponse, EditDeploymentRequest,
+    ListDeploymentsRequest, ListDeploymentsResponse, ListRecipesRequest, ListRecipesResponse,
+    RollBackDeploymentRequest, RollBackDeploymentResponse, SetRecipeRequest, SetRecipeResponse,
 };
 use helixflow_raft::Consistency;
 use tonic::{Request, Response, Status};
 
+use self::edit::Editor;
+use self::edit_request::EditRequest;
 use self::resolve::Resolver;
-use super::writes::{check_outcome, context, validate, write_context};
+use super::writes::{check_outcome, context, refusal_status, validate, write_context};
 use super::{LeaderPlan, freshness};
 use crate::{models, power};
+
+/// How often an edit is applied to a deployment that others keep changing.
+const MAX_EDIT_ATTEMPTS: u32 = 8;
 
 /// Serves admins.
 pub(crate) struct Deployments {
@@ -32,6 +40,60 @@ pub(crate) struct Deployments {
     pub(crate) models: models::Service,
     /// The age at which a node's report no longer counts.
     pub(crate) lease: Duration,
+}
+
+/// A resolved request.
+struct Change {
+    command: Command,
+    deployments: Vec<AppliedDeployment>,
+    dry_run: bool,
+    /// The change of the power budgets that a dry run assumes.
+    budgets: Option<Command>,
+}
+
+/// The result of writing a change.
+enum Commit {
+    Done(ApplyDeploymentsResponse),
+    /// A deployment is no longer the one from which the change was made.
+    Outdated(Status),
+}
+
+impl Deployments {
+    /// Writes a change, or plans it for a dry run.
+    async fn commit(
+        &self,
+        state: &ClusterState,
+        change: Change,
+        context: &CallContext,
+    ) -> Result<Commit, Status> {
+        let Change { command, deployments, dry_run, budgets } = change;
+        let outcome = resolve::validate(state, &command)?;
+
+        if dry_run {
+            let plan = self.plan.plan_command(budgets, command, context).await?;
+            return Ok(Commit::Done(ApplyDeploymentsResponse { deployments, plan: Some(plan) }));
+        }
+
+        if outcome != CommandOutcome::Unchanged {
+            let written = self.plan.raft.propose(command, write_context(context)).await?;
+            if let CommandOutcome::Refused { reason: reason @ CommandRefusal::DeploymentChanged { .. } } =
+                &written.outcome
+            {
+                return Ok(Commit::Outdated(refusal_status(reason)));
+            }
+            check_outcome(written)?;
+        }
+
+        Ok(Commit::Done(ApplyDeploymentsResponse { deployments, plan: None }))
+    }
+}
+
+/// Returns the parts of a recipe that have no effect, or probably none.
+fn recipe_warnings(state: &ClusterState, recipe: &Recipe) -> Vec<String> {
+    let gpus = state.nodes().values().flat_map(|node| &node.inventory.gpus);
+    let products: Vec<&str> = gpus.map(|gpu| gpu.name.as_str()).collect();
+
+    [recipe.mistakes(), recipe.doubts(&products)].concat()
 }
 
 #[tonic::async_trait]
@@ -53,23 +115,43 @@ impl DeploymentService for Deployments {
             context: &context,
             update_revision: request.update_revision,
             update_recipe: request.update_recipe,
+            update_image: false,
             skips_engine_check: request.skip_engine_check,
             proposes_caches: request.propose_caches,
         };
 
-        let (command, deployments) = resolver.resolve(&state, request).await?;
-        let outcome = resolve::validate(&state, &command)?;
-        let plan = if dry_run {
-            Some(self.plan.plan_command(budgets, command.clone(), &context).await?)
-        } else {
-            None
-        };
+        let (command, deployments) = Box::pin(resolver.resolve(&state, request)).await?;
+        let change = Change { command, deployments, dry_run, budgets };
 
-        if !dry_run && outcome != CommandOutcome::Unchanged {
-            check_outcome(raft.propose(command, write_context(&context)).await?)?;
+        match self.commit(&state, change, &context).await? {
+            Commit::Done(response) => Ok(Response::new(response)),
+            Commit::Outdated(refusal) => Err(refusal),
         }
+    }
 
-        Ok(Response::new(ApplyDeploymentsResponse { deployments, plan }))
+    async fn edit_deployment(
+        &self,
+        request: Request<EditDeploymentRequest>,
+    ) -> Result<Response<ApplyDeploymentsResponse>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        let request = EditRequest::read(request.into_inner())?;
+        let mut attempts = 0;
+
+        // The edit is applied anew to a deployment that somebody has changed meanwhile, so that neither change is lost.
+        loop {
+            let state = self.plan.raft.read(Consistency::Confirmed, write_context(&context)).await?.state;
+            let editor = Editor { state: &state, models: &self.models, context: &context, request: &request };
+
+            let (command, deployments) = Box::pin(editor.resolve()).await?;
+            let change = Change { command, deployments, dry_run: request.dry_run, budgets: None };
+            attempts += 1;
+
+            match self.commit(&state, change, &context).await? {
+                Commit::Done(response) => return Ok(Response::new(response)),
+                Commit::Outdated(refusal) if attempts == MAX_EDIT_ATTEMPTS => return Err(refusal),
+                Commit::Outdated(_) => {}
+            }
+        }
     }
 
     async fn list_deployments(
@@ -135,11 +217,18 @@ impl DeploymentService for Deployments {
 
         let state = raft.read(Consistency::Confirmed, context.clone()).await?.state;
         let has_changed = state.recipes().get(&name) != recipe.as_ref();
+        let warnings = recipe.as_ref().map(|recipe| recipe_warnings(&state, recipe)).unwrap_or_default();
+
         if has_changed {
+            // A recipe that an earlier release has stored may be set again as it is.
+            if let Some(mistake) = recipe.iter().flat_map(Recipe::mistakes).next() {
+                return Err(invalid_argument("recipe", mistake));
+            }
+
             check_outcome(raft.propose(Command::SetRecipe { name, recipe }, context).await?)?;
         }
 
-        Ok(Response::new(SetRecipeResponse { has_changed }))
+        Ok(Response::new(SetRecipeResponse { has_changed, warnings }))
     }
 
     async fn list_recipes(
@@ -147,7 +236,14 @@ impl DeploymentService for Deployments {
         request: Request<ListRecipesRequest>,
     ) -> Result<Response<ListRecipesResponse>, Status> {
         let state = self.plan.raft.read(Consistency::Confirmed, context(&request)?).await?.state;
-        let recipes = state.recipes().into_iter().map(|(name, recipe)| (name, recipe.into())).collect();
-        Ok(Response::new(ListRecipesResponse { recipes }))
+        let mut response = ListRecipesResponse::default();
+
+        for (name, recipe) in state.recipes() {
+            let warnings = recipe_warnings(&state, &recipe).into_iter();
+            response.warnings.extend(warnings.map(|warning| format!("recipe {name}: {warning}")));
+            response.recipes.insert(name, recipe.into());
+        }
+
+        Ok(Response::new(response))
     }
 }

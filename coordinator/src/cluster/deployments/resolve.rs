@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt, TryStreamExt, stream};
 use helixflow_model::{
     AdapterWeights, DeploymentSpec, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec,
-    Quantization, WeightChunk,
+    WeightChunk,
 };
 use helixflow_policy::deployment_setup::{
-    change_to, check_kind, check_names, choices, name_version, pinned_commit, version_of,
+    change_to, check_kind, check_names, engine_check, name_version, version_of, version_with_files,
 };
 use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
@@ -20,9 +20,7 @@ use helixflow_policy::validation::{self, Problem, problems};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::{deployment_from_wire, deployment_to_wire};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
-use helixflow_proto::v1::{
-    self, AppliedDeployment, ApplyDeploymentsRequest, InspectModelRequest, LocalModel,
-};
+use helixflow_proto::v1::{self, AppliedDeployment, ApplyDeploymentsRequest, LocalModel};
 use tonic::Status;
 
 use super::setup::Findings;
@@ -43,16 +41,41 @@ struct Wanted {
     /// The caller's own inspection; empty for a model on the hub.
     local: Vec<InspectedModel>,
     chunks: Vec<WeightChunk>,
+    /// The template's image with its digest.
+    image: Option<String>,
 }
 
 /// Resolves one request.
+#[derive(Clone, Copy)]
 pub(super) struct Resolver<'a> {
     pub(super) models: &'a models::Service,
     pub(super) context: &'a CallContext,
     pub(super) update_revision: bool,
     pub(super) update_recipe: bool,
+    /// Whether the registry is asked again for the tag of an image that is deployed.
+    pub(super) update_image: bool,
     pub(super) proposes_caches: bool,
     pub(super) skips_engine_check: bool,
+}
+
+impl Wanted {
+    /// Returns the version that was made from this template, unless the tag of its image has moved on.
+    fn known_version<'a>(&self, state: &'a ClusterState) -> Option<&'a ModelSpec> {
+        version_of(state, &self.name, &self.spec.template).filter(|known| known.launch.image == self.image)
+    }
+
+    /// Returns the chunks that the caller has found, or else those of the deployed version with the same file.
+    fn chunks_of(&self, state: &ClusterState, spec: &ModelSpec) -> Vec<WeightChunk> {
+        let known = version_with_files(state, &self.name, &self.spec.template);
+
+        match known.filter(|known| self.chunks.is_empty() && known.sha256 == spec.sha256) {
+            Some(known) => state
+                .version_settings(&ModelKey { id: self.name.clone(), version: known.version.clone() })
+                .chunks
+                .clone(),
+            None => self.chunks.clone(),
+        }
+    }
 }
 
 impl Resolver<'_> {
@@ -83,16 +106,30 @@ impl Resolver<'_> {
             adapters.map(|entry| &entry.name).chain(&remove).cloned().collect(),
         );
 
+        for entry in &mut wanted {
+            entry.image = self.pin_image(state, &entry.name, &entry.spec.template).await?;
+        }
+
         let inspections: Vec<_> = wanted.iter().map(|entry| self.alternatives(state, entry)).collect();
         let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
         for (entry, models) in wanted.into_iter().zip(inspected) {
+            let classes =
+                models.first().and_then(|model| model.traits.as_ref()).map(|traits| traits.classes.clone());
             let (version, Findings { notes, engine, tuning, command, cache_proposals }) =
                 match &entry.spec.base {
                     Some(_) => adapter_version(state, &entry.name, models)?,
                     None => self.version(&draft, &entry, models).await?,
                 };
             let name = entry.name.clone();
-            let change = change_to(state, &entry.name, entry.spec, version);
+            let mut change = change_to(state, &entry.name, entry.spec, version);
+            change.options.engine_check = engine_check(
+                state,
+                &name,
+                &change.version,
+                classes.unwrap_or_default(),
+                self.skips_engine_check,
+            );
+
             let after = Some(deployment_to_wire(&name, change.spec.clone()));
 
             let version_after = change.version.name().to_owned();
@@ -134,16 +171,22 @@ impl Resolver<'_> {
         let Wanted { name, spec: DeploymentSpec { template, .. }, local, .. } = wanted;
         let is_same_adapter = wanted.spec.base.is_some()
             && state.adapters().get(name).is_some_and(|adapter| adapter.model == template.model);
-        match version_of(state, name, template) {
-            _ if is_same_adapter && local.is_empty() && !self.update_revision => return Ok(Vec::new()),
-            Some(_) if local.is_empty() && !self.update_revision && !self.update_recipe => {
+        let keeps_files = local.is_empty() && !self.update_revision;
+
+        match wanted.known_version(state) {
+            _ if is_same_adapter && keeps_files => return Ok(Vec::new()),
+            Some(known) if keeps_files && !(self.update_recipe && known.requires.engine().is_some()) => {
                 return Ok(Vec::new());
             }
             Some(_) => {}
             None => check_names(state, template).map_err(|error| invalid(name.as_str(), &error))?,
         }
 
-        Ok(if local.is_empty() { vec![self.inspect(state, wanted).await?] } else { local.clone() })
+        Ok(if local.is_empty() {
+            vec![self.inspect(state, name, &wanted.spec).await?]
+        } else {
+            local.clone()
+        })
     }
 
     async fn version(
@@ -152,13 +195,17 @@ impl Resolver<'_> {
         wanted: &Wanted,
         models: Vec<InspectedModel>,
     ) -> Result<(TargetVersion, Findings), Status> {
-        let Wanted { name, spec: deployment @ DeploymentSpec { template, .. }, .. } = wanted;
+        let Wanted { name, spec: DeploymentSpec { template, .. }, .. } = wanted;
         let described = |spec: &ModelSpec| TargetVersion::Described {
             spec: Box::new(name_version(state, spec, template)),
-            chunks: wanted.chunks.clone(),
+            chunks: wanted.chunks_of(state, spec),
         };
 
-        if let Some(known) = version_of(state, name, template) {
+        let mut pinned = wanted.spec.clone();
+        pinned.template.launch.image.clone_from(&wanted.image);
+        let deployment = &pinned;
+
+        if let Some(known) = wanted.known_version(state) {
             let mut acceptable = models.iter().take(if self.update_revision { 1 } else { MAX_ALTERNATIVES });
             let kept = TargetVersion::Known(known.version.clone());
             match acceptable.find(|model| self.has_weights_of(known, &model.spec)) {
@@ -208,27 +255,6 @@ impl Resolver<'_> {
     fn has_weights_of(&self, known: &ModelSpec, model: &ModelSpec) -> bool {
         known.sha256 == model.sha256
             || (known.files.is_empty() && !model.files.is_empty() && !self.update_revision)
-    }
-
-    async fn inspect(
-        &self,
-        state: &ClusterState,
-        Wanted { name, spec, .. }: &Wanted,
-    ) -> Result<InspectedModel, Status> {
-        let template = &spec.template;
-        let request = InspectModelRequest {
-            name: template.model.clone(),
-            quantization: template.quantize.map_or("", Quantization::as_str).to_owned(),
-            commit: pinned_commit(state, name, template)
-                .filter(|_| !self.update_revision)
-                .unwrap_or_default(),
-        };
-
-        // An adapter is read where its base may run.
-        let base = spec.base.as_ref().and_then(|base| state.deployments().get(base));
-        let template = base.map_or(template, |base| &base.spec.template);
-        let nodes = self.models.live_nodes(state, &choices(name, name, template, spec.replicas).placement());
-        self.models.inspect(&nodes, request, self.context).await.map_err(|error| in_model(name, &error))
     }
 }
 
@@ -331,6 +357,7 @@ fn read(
             name,
             spec,
             local,
+            image: None,
             chunks: chunks.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         });
     }

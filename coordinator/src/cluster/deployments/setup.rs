@@ -4,7 +4,7 @@ use helixflow_model::{
     Capabilities, DeploymentSpec, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec, Tuning,
 };
 use helixflow_policy::deployment_setup::choices;
-use helixflow_policy::engine_check::{common_tuning, weigh};
+use helixflow_policy::engine_check::{common_tuning, refusal_warnings, weigh};
 use helixflow_policy::model_setup::{
     EngineOffer, ModelChoices, ModelSetup, check_pool, check_pool_shape, set_up,
 };
@@ -79,6 +79,8 @@ impl Resolver<'_> {
         }
 
         let offers = weigh(&offers, self.skips_engine_check, &mut notes).map_err(refuse)?;
+        notes.extend(refusal_warnings(&offers));
+
         let first = offers.iter().find(|offer| offer.refusal.is_none());
         let command = first.map(|offer| offer.advice.command.clone()).unwrap_or_default();
         Ok((

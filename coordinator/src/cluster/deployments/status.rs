@@ -6,13 +6,16 @@ use std::time::Duration;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{Fence, ModelId, PoolRole, ReplicaRole, ShardPhase, ShardReport};
 use helixflow_policy::adapter_fit::check_base;
-use helixflow_policy::placement::ShortfallReason;
+use helixflow_policy::placement::{EngineObstacle, ShortfallReason, engine_obstacles};
 use helixflow_policy::state::{
     ClusterState, Deployment, ModelKey, ReplicaPool, RolloutPhase, Shard, StartStatus,
 };
 use helixflow_proto::convert::deployment_to_wire;
 use helixflow_proto::v1::{self, DeploymentStatus};
 use tokio::time::Instant;
+
+/// The most nodes whose reasons an obstacle quotes.
+const MAX_UNFIT_NODES: usize = 8;
 
 /// Inputs of the status.
 pub(super) struct Sources<'a> {
@@ -155,7 +158,21 @@ impl<'a> Sources<'a> {
         } else {
             (format!("{key} lacks "), own)
         };
-        self.shortfall(&start, side, error.as_deref())
+        let shortfall = self.shortfall(&start, side, error.as_deref())?;
+        Some([vec![shortfall], self.unfit_engines(&key)].concat().join("\n"))
+    }
+
+    /// Returns the reasons of the first nodes whose engines cannot run a version.
+    fn unfit_engines(&self, key: &ModelKey) -> Vec<String> {
+        let standby: Vec<_> =
+            self.reports.iter().map(|(id, received)| (id, received.report.standby.as_ref())).collect();
+        let obstacles = engine_obstacles(self.state, &standby).remove(key).unwrap_or_default();
+
+        let describe = |(node, obstacle)| match obstacle {
+            EngineObstacle::Unfit(problem) => Some(format!("{node}: {problem}")),
+            EngineObstacle::Pending(_) => None,
+        };
+        obstacles.into_iter().filter_map(describe).take(MAX_UNFIT_NODES).collect()
     }
 
     /// Returns the failure of an adapter that holds up the rollout of its base.
@@ -192,10 +209,9 @@ impl<'a> Sources<'a> {
         replicas: &Replicas<'_>,
         others: &Replicas<'_>,
     ) -> DeploymentStatus {
-        let awaits_checks = deployment.paused_at().is_some()
-            && deployment.spec.rollout.rollback_on_regression
-            && replicas.ready > 0
-            && self.state.due_checks_of(name).next().is_some();
+        let lacks_verdict = self.state.due_checks_of(name).next().is_some()
+            || (deployment.failed_check().is_some() && deployment.findings.regression.is_none());
+        let awaits_checks = deployment.paused_at().is_some() && replicas.ready > 0 && lacks_verdict;
         let is_settled = deployment.is_settled(replicas.ready, others.ready) && !awaits_checks;
 
         let (rollout, advances_by_itself) = match deployment.rollout.map(|rollout| rollout.phase) {
@@ -211,14 +227,22 @@ impl<'a> Sources<'a> {
         let blocked_reason = self
             .blocked_reason(name, &deployment, replicas, others)
             .filter(|_| !is_settled && !advances_by_itself);
+
+        let halt_reason = deployment.halt_reason().map(str::to_owned);
+        let halt = halt_reason.as_ref().map(|reason| format!("the rollout is halted, because {reason}"));
+        let version =
+            self.state.models().get(&ModelKey { id: name.clone(), version: deployment.version.clone() });
+
         DeploymentStatus {
+            halt_reason: halt_reason.unwrap_or_default(),
+            pinned_image: version.and_then(|spec| spec.launch.image.clone()).unwrap_or_default(),
             deployment: Some(deployment_to_wire(name, deployment.spec)),
             version: deployment.version,
             ready_replicas: replicas.ready,
             previous_version: deployment.previous.map(|previous| previous.version).unwrap_or_default(),
             rollout: rollout.into(),
             is_settled,
-            obstacle: blocked_reason.or_else(|| self.awaited_adapter(name)).unwrap_or_default(),
+            obstacle: halt.or(blocked_reason).or_else(|| self.awaited_adapter(name)).unwrap_or_default(),
             rollback_reason: deployment.rollback_reason.unwrap_or_default(),
             regression: deployment.findings.regression.unwrap_or_default(),
         }

@@ -21,6 +21,10 @@ export const useKey = (key) => sessionStorage.setItem(KEY, key);
 /** Waits for an event of the document. */
 export const next = (event) => new Promise((resolve) => document.addEventListener(event, resolve, { once: true }));
 
+/**
+ * @param {string} path
+ * @param {RequestInit & { isAnonymous?: boolean }} options
+ */
 export async function call(path, { headers, isAnonymous, ...options } = {}) {
   const secret = !isAnonymous && (localStorage.getItem(SESSION) ?? sessionStorage.getItem(KEY));
   const all = { ...headers, ...(secret && { Authorization: `Bearer ${secret}` }) };

@@ -26,7 +26,6 @@ const MENUS = {
 };
 
 const [place, title, signOut] = ["view", "title", "sign-out"].map((id) => document.getElementById(id));
-let me;
 let home;
 let shown = { leaving: new AbortController() };
 
@@ -121,7 +120,7 @@ document.addEventListener("session-ended", () => {
 });
 const problem = (await completeSignIn()) ?? sessionStorage.getItem(ENDED);
 sessionStorage.removeItem(ENDED);
-me = await identify();
+const me = await identify();
 if (me) {
   home = me.role === "admin" ? "cluster" : "keys";
   say("name", me.cluster);

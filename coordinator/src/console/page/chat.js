@@ -4,8 +4,12 @@ import { Refusal, call, chatModels, explain, hasKey, parts, useKey } from "./api
 import { become, element, say } from "./dom.js";
 import { markdown } from "./markdown.js";
 
-const [view, access, key, conversation, problem, question, model, text, send, restart] =
-  ["chat-view", "access", "key", "conversation", "problem", "question", "model", "text", "send", "restart"].map((id) => document.getElementById(id));
+const [view, access, conversation, problem, send, restart] =
+  ["chat-view", "access", "conversation", "problem", "send", "restart"].map((id) => document.getElementById(id));
+const key = /** @type {HTMLInputElement} */ (document.getElementById("key"));
+const question = /** @type {HTMLFormElement} */ (document.getElementById("question"));
+const model = /** @type {HTMLSelectElement} */ (document.getElementById("model"));
+const text = /** @type {HTMLTextAreaElement} */ (document.getElementById("text"));
 
 const RETRY_MS = 5000;
 /** An answer is rendered again as a whole, so not for each token. */

@@ -22,6 +22,16 @@ function read(form) {
 /**
  * Opens the dialog. `run` takes the values, and returns a text for the page, or elements that replace the form. With `preview`, the
  * action is offered only once that has succeeded for the same values.
+ *
+ * @param {object} action
+ * @param {string} action.title
+ * @param {string | false} [action.text]
+ * @param {object[]} [action.fields] Each has a name, a label, perhaps a hint or options, and further attributes of its input.
+ * @param {string} action.submit The text of the button.
+ * @param {boolean} [action.isDangerous]
+ * @param {(values: Record<string, any>) => string} [action.command]
+ * @param {(values: Record<string, any>) => Promise<any[]>} [action.preview]
+ * @param {(values: Record<string, any>) => Promise<string | any[]>} action.run
  */
 export function ask({ title, text, fields = [], submit, isDangerous, command, preview, run }) {
   const [line, result, problem] = [element("div"), element("div", { class: "preview", role: "status" }), element("p", { class: "alarm", role: "alert" })];
@@ -30,7 +40,8 @@ export function ask({ title, text, fields = [], submit, isDangerous, command, pr
   const form = element("form", {},
     text && element("p", {}, text), element("div", { class: "fields" }, fields.map(field)), result, line,
     element("div", { class: "closing" }, problem, element("div", { class: "actions" }, go, cancel)));
-  const dialog = element("dialog", { "aria-labelledby": "dialog-title" }, element("h2", { id: "dialog-title" }, title), form);
+  const heading = element("h2", { id: "dialog-title" }, title);
+  const dialog = /** @type {HTMLDialogElement} */ (element("dialog", { "aria-labelledby": "dialog-title" }, heading, form));
   let previewed;
   let isBusy = false;
 

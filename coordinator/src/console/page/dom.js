@@ -2,7 +2,12 @@
 
 const DRAWN = new Set(["svg", "line", "path", "polyline", "rect", "title"]);
 
-/** Makes an element. Children that are false or undefined are left out. */
+/**
+ * Makes an element. Children that are false or undefined are left out.
+ * @param {string} name
+ * @param {Record<string, any>} [attributes]
+ * @param {...any} children
+ */
 export function element(name, attributes, ...children) {
   const made = DRAWN.has(name) ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
   for (const [key, value] of Object.entries(attributes ?? {})) {

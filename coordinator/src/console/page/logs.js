@@ -8,6 +8,7 @@ import { command, copyable, empty } from "./widgets.js";
 const MAX_LINES = 5000;
 const RETRY_MS = 5000;
 /** The colours and cursor movements of a terminal. */
+// eslint-disable-next-line no-control-regex -- such a sequence begins with the escape character
 const ESCAPES = /\x1b\[[0-9;?]*[A-Za-z]/g;
 
 function append(block, lines) {

@@ -206,7 +206,7 @@ function region(status, name) {
   const cards = gpus.filter(({ gpu }) => gpus.length <= MOST_CARDS || needsAttention(gpu)).slice(0, MOST_CARDS);
   const products = [...new Set(gpus.map(({ gpu }) => gpu.name))];
   const isFine = (node) => isLive(node) && !node.boards.some(needsAttention);
-  const shown = nodes.toSorted((one, other) => isFine(one) - isFine(other)).slice(0, MOST_NODES).sort((one, other) => one.id - other.id);
+  const shown = nodes.toSorted((one, other) => Number(isFine(one)) - Number(isFine(other))).slice(0, MOST_NODES).sort((one, other) => one.id - other.id);
   const rest = nodes.length - shown.length;
   return element("section", { class: "region" },
     element("h3", {}, `Region ${name}`, state !== "healthy" && element("strong", { class: "alarm" }, ` ${state}`)),

@@ -14,7 +14,7 @@ const daysOf = (query) => (Object.hasOwn(PERIODS, query.get("days")) ? Number(qu
 /** Returns the beginning of each bar: hours for one day, and else days in the browser's time zone. */
 export function starts(query) {
   const [days, now] = [daysOf(query), new Date()];
-  if (days === 1) return Array.from({ length: 24 }, (_, index) => (Math.floor(now / HOUR_MS) - 23 + index) * HOUR_MS);
+  if (days === 1) return Array.from({ length: 24 }, (_, index) => (Math.floor(now.getTime() / HOUR_MS) - 23 + index) * HOUR_MS);
   return Array.from({ length: days }, (_, index) => new Date(now.getFullYear(), now.getMonth(), now.getDate() - days + 1 + index).getTime());
 }
 

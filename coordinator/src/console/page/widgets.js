@@ -39,7 +39,12 @@ export function table(columns, rows, ifEmpty) {
 /** Quotes a word for a shell, unless it needs none. */
 export const word = (text) => (/^[\w/.+=:@%-]+$/.test(text) ? `${text}` : `'${`${text}`.replaceAll("'", "'\\''")}'`);
 
-/** Returns a command line. Options without a value are left out. */
+/**
+ * Returns a command line. Options without a value are left out.
+ * @param {unknown[]} words
+ * @param {Record<string, unknown>} options
+ * @param {string[]} last The words after `--`.
+ */
 export function command(words, options = {}, last = []) {
   const given = Object.entries(options).filter(([, value]) => value !== undefined).flatMap(([name, value]) => [`--${name}`, value]);
   return ["helixflow", ...words, ...given, ...(last.length > 0 ? ["--", ...last] : [])].map(word).join(" ");
@@ -50,7 +55,7 @@ export const copyable = (name, text) =>
   element("div", { class: "copyable" }, element("pre", {}, text), element("button", { type: "button", "aria-label": `Copy ${name}` }, "Copy"));
 
 document.addEventListener("click", async ({ target }) => {
-  if (!target.matches(".copyable > button")) return;
+  if (!(target instanceof Element) || !target.matches(".copyable > button")) return;
   const block = target.previousElementSibling;
   getSelection().selectAllChildren(block);
   // Pages without TLS have no clipboard.

@@ -1,6 +1,7 @@
 //! The configuration of attached engines: `[[engines]]` in a node's configuration file.
 
 pub(super) mod allowed_arguments;
+pub(super) mod allowed_images;
 pub(super) mod api_key;
 pub(super) mod placeholders;
 pub(super) mod redaction;

@@ -7,6 +7,7 @@ use helixflow_model::{
 
 use crate::attached::config::EngineConfig;
 use crate::attached::config::allowed_arguments::{self, ArgumentRefusal};
+use crate::attached::config::allowed_images::ImageRefusal;
 use crate::weights::weight_format;
 
 /// The variables by which a configuration pins an engine to devices.
@@ -51,6 +52,8 @@ pub(crate) enum EngineRefusal {
          after `@`"
     )]
     OtherRevision { trusted: String, actual: String },
+    #[error(transparent)]
+    Image(#[from] ImageRefusal),
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.

@@ -29,7 +29,7 @@ pub(crate) fn launch_settings(
     let settings = [
         ("command", json!(command(node, config, version, shard))),
         ("environment", json!(config.environment)),
-        ("image", json!(config.image)),
+        ("image", json!(spec.launch.image.as_ref().or(config.image.as_ref()))),
         ("container_runtime", json!(config.container_runtime)),
         ("container_arguments", json!(config.container_arguments)),
         ("container_cuda_ipc", json!(config.container_cuda_ipc && spec.launch.prefill.is_some())),

@@ -21,6 +21,7 @@ use crate::attached::process::container::ContainerRuntime;
 use crate::attached::process::invocation::node_path;
 use crate::attached::process::user::EngineUser;
 use crate::background;
+use crate::config::NodeConfig;
 
 /// The reason why an engine behind a wrapper is not asked.
 pub(crate) const UNKNOWN_PYTHON: &str =
@@ -34,13 +35,20 @@ const RETRY_FACTOR: u32 = 10;
 pub(crate) type Answer = Result<EngineFacts, String>;
 
 /// The probes of a node's engines.
-pub(crate) struct EngineProbes(BTreeMap<String, Arc<Slot>>);
+pub(crate) struct EngineProbes {
+    node: NodeConfig,
+    env: Env,
+    /// The probes by the files of their answers: one for each engine, and one for each further image that it runs.
+    slots: parking_lot::Mutex<BTreeMap<PathBuf, Arc<Slot>>>,
+}
 
 /// The probe of one engine.
 struct Slot {
     config: EngineConfig,
     env: Env,
     data_dir: PathBuf,
+    /// The file that keeps the answer.
+    file: PathBuf,
     user: Option<String>,
     /// The latest failure, and the time of the next attempt. The lock lets one question run at a time.
     failure: tokio::sync::Mutex<Option<(String, Instant)>>,
@@ -57,26 +65,52 @@ struct StoredAnswer {
 }
 
 impl EngineProbes {
-    pub(crate) fn new(config: &crate::config::NodeConfig, env: &Env) -> Self {
-        let slot = |engine: &EngineConfig| Slot {
-            config: engine.clone(),
-            env: env.clone(),
-            data_dir: config.data_dir.clone(),
-            user: config.engine_user.clone(),
+    pub(crate) fn new(config: &NodeConfig, env: &Env) -> Self {
+        Self { node: config.clone(), env: env.clone(), slots: Default::default() }
+    }
+
+    /// Returns the probe of an engine, which may have a deployment's image; `None` if it is of a kind that cannot be asked.
+    fn slot(&self, config: &EngineConfig) -> Option<Arc<Slot>> {
+        let configured = self.node.engines.iter().find(|engine| engine.name == config.name)?;
+        configured.package()?;
+
+        let further_image = config.image.as_deref().filter(|_| config.image != configured.image);
+        let file = self.answer_file(&config.name, further_image);
+        let new_slot = || Slot {
+            config: EngineConfig { image: config.image.clone(), ..configured.clone() },
+            env: self.env.clone(),
+            data_dir: self.node.data_dir.clone(),
+            file: file.clone(),
+            user: self.node.engine_user.clone(),
             failure: Default::default(),
             began: Default::default(),
         };
 
-        let engines = config.engines.iter().filter(|engine| engine.package().is_some());
-        Self(engines.map(|engine| (engine.name.clone(), Arc::new(slot(engine)))).collect())
+        Some(Arc::clone(self.slots.lock().entry(file.clone()).or_insert_with(|| Arc::new(new_slot()))))
+    }
+
+    fn answer_file(&self, engine: &str, further_image: Option<&str>) -> PathBuf {
+        let suffix = further_image.map(|image| format!("@{}", hex::encode(Sha256::digest(image))));
+        self.node.data_dir.join(format!("engine-{engine}{}.json", suffix.unwrap_or_default()))
+    }
+
+    /// Forgets the answers from an image that the node has removed.
+    pub(crate) fn forget(&self, image: &str) {
+        for engine in &self.node.engines {
+            let file = self.answer_file(&engine.name, Some(image));
+            self.slots.lock().remove(&file);
+
+            // Most engines have never been asked in this image.
+            let _ = self.env.disk.remove_file(&file);
+        }
     }
 
     /// Asks the engines that are installed, so that the first `model add` need not wait. Pulls no image.
     pub(crate) async fn ask_all(&self) {
-        for slot in self.0.values() {
+        for slot in self.node.engines.iter().filter_map(|engine| self.slot(engine)) {
             if slot.config.image.is_none() || slot.image_id().await.is_some() {
                 // A failure is logged, and reported to whoever needs the answer.
-                let _ = Arc::clone(slot).answer().await;
+                let _ = slot.answer().await;
             }
         }
     }
@@ -84,13 +118,13 @@ impl EngineProbes {
     /// Returns the answer of an engine; `None` if it is of a kind that cannot be asked.
     pub(crate) async fn answer(&self, config: &EngineConfig) -> Option<Answer> {
         // In a task of its own, the question outlasts a caller that gives up.
-        let task = tokio::spawn(Arc::clone(self.0.get(&config.name)?).answer());
+        let task = tokio::spawn(self.slot(config)?.answer());
         Some(task.await.unwrap_or_else(|error| Err(error.to_string())))
     }
 
     /// Returns an engine's answer, or `None` if the deadline passes first.
     pub(crate) async fn answer_by(&self, config: &EngineConfig, deadline: Option<Instant>) -> Option<Answer> {
-        let began = self.0.get(&config.name)?.began.lock().unwrap_or_else(Instant::now);
+        let began = self.slot(config)?.began.lock().unwrap_or_else(Instant::now);
         let deadline = deadline.map_or(began + PATIENCE, |deadline| deadline.min(began + PATIENCE));
         let pending = "it is still starting, or its image is being pulled";
         timeout_at(deadline, self.answer(config)).await.unwrap_or_else(|_| Some(Err(pending.to_owned())))
@@ -103,9 +137,8 @@ impl Slot {
         let disk = self.env.disk.as_ref();
         let python = self.config.find_python(disk, &node_path()).ok_or(UNKNOWN_PYTHON)?;
 
-        let file = self.data_dir.join(format!("engine-{}.json", self.config.name));
         let stored =
-            disk.read(&file).ok().and_then(|bytes| serde_json::from_slice::<StoredAnswer>(&bytes).ok());
+            disk.read(&self.file).ok().and_then(|bytes| serde_json::from_slice::<StoredAnswer>(&bytes).ok());
         if let Some(StoredAnswer { fingerprint, facts }) = stored
             && fingerprint == self.fingerprint(&python, &facts).await
         {
@@ -133,8 +166,9 @@ impl Slot {
         tracing::info!(engine, version = facts.version, "engine has reported its version and flags");
 
         let stored = StoredAnswer { fingerprint: self.fingerprint(&python, &facts).await, facts };
-        if let Err(error) =
-            serde_json::to_vec(&stored).map_err(Into::into).and_then(|json| disk.write_durably(&file, &json))
+        if let Err(error) = serde_json::to_vec(&stored)
+            .map_err(Into::into)
+            .and_then(|json| disk.write_durably(&self.file, &json))
         {
             tracing::warn!(engine, %error, "answer of the engine cannot be stored, so it will be asked again");
         }

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{EngineVersion, LaunchOptions, ModelSource, ModelSpec, RecipeSettings};
+use helixflow_model::{EngineVersion, LaunchOptions, ModelSource, ModelSpec, RecipeSettings, is_gpu};
 
-use super::gpu_names::is_gpu;
 use crate::attached::config::allowed_arguments;
 use crate::attached::config::{EngineConfig, RendererChoice};
 use crate::attached::dialect::PARSER_FLAGS;

@@ -1,7 +1,6 @@
 //! The recipes that this binary ships, and the choice of a recipe for a model. Pure.
 
 mod adapt;
-mod gpu_names;
 #[cfg(test)]
 mod tests;
 

@@ -2,9 +2,9 @@
 
 use helixflow_model::{Bytes, RecipeSettings, VersionRecipe};
 
-use super::gpu_names::is_gpu;
 use super::*;
 use crate::attached::probe::EngineFacts;
+use helixflow_model::is_gpu;
 
 fn vllm() -> EngineConfig {
     EngineConfig::known("vllm").unwrap().remove(0)

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_actors::{GroupLinks, ShardError};
-use helixflow_control::{DesiredShard, StandbyOrders};
+use crate::attached::config::allowed_images::AllowedImages;
+use crate::attached::images::{ImagePreparations, ImageStore};
+use helixflow_actors::{GroupLinks, ShardError, StandbyLink};
+use helixflow_control::DesiredShard;
 use helixflow_env::Env;
 use helixflow_model::{GpuId, InventoryGpu, LayerRange, ModelId, ModelSpec};
 use helixflow_proto::v1::ReadLogsRequest;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::survivors::Survivors;
 use crate::attached::check::assessment::{Assessment, Candidate, Machine, assess};
 use crate::attached::config::EngineConfig;
 use crate::attached::disk::DiskTier;
-use crate::attached::plan::selection::{self, EngineChoice, select};
+use crate::attached::plan::selection::{self, EngineChoice, EngineRefusal, select};
 use crate::attached::probe::EngineProbes;
 use crate::attached::process::Stopping;
 use crate::attached::process::log_names::LogNames;
@@ -31,6 +32,9 @@ use crate::weights::EngineAccess;
 pub(crate) struct AttachedEngines {
     pub(super) node: NodeConfig,
     pub(super) probes: EngineProbes,
+    pub(super) allowed_images: AllowedImages,
+    pub(super) images: ImageStore,
+    pub(super) preparations: ImagePreparations,
     pub(super) gpus: Vec<InventoryGpu>,
     pub(super) env: Env,
     pub(super) stopping: Stopping,
@@ -48,6 +52,9 @@ impl AttachedEngines {
         Self {
             node: config.clone(),
             probes: EngineProbes::new(config, &env),
+            allowed_images: AllowedImages::new(config.allowed_images.as_deref(), &config.engines),
+            images: ImageStore::new(config, &env),
+            preparations: ImagePreparations::default(),
             gpus,
             groups: GroupLinks::new(env.clone(), config.cluster.clone(), config.region.clone()),
             disk: Arc::new(DiskTier::new(config, &env)),
@@ -79,15 +86,43 @@ impl AttachedEngines {
 
     /// Returns the engine with which this node would run a whole replica of a model.
     pub(crate) fn choose(&self, spec: &ModelSpec) -> EngineChoice {
-        selection::choose(&self.node.engines, spec)
+        let choice = selection::choose(&self.node.engines, spec);
+
+        match self.engine_for(spec) {
+            Err(EngineRefusal::Image(refusal)) => {
+                EngineChoice { refusal: Some(refusal.to_string()), gpus: None, ..choice }
+            }
+            _ => choice,
+        }
     }
 
-    /// Returns the engine for a shard: the one that its model requires, or the first that serves it; `None` for the built-in one.
-    pub(crate) fn find(&self, shard: &DesiredShard) -> Result<Option<&EngineConfig>, ShardError> {
+    /// Returns the program behind an engine's name. Engines of one kind take the same arguments.
+    pub(crate) fn kind_of(&self, name: &str) -> Option<String> {
+        let engine = self.configured(name)?;
+        Some(
+            engine
+                .kind()
+                .package
+                .map_or_else(|| format!("{:?}", engine.dialect).to_lowercase(), str::to_owned),
+        )
+    }
+
+    /// Returns the engine that a model requires, or the first that serves it, with the model's image; `None` for the built-in one.
+    pub(super) fn engine_for(&self, spec: &ModelSpec) -> Result<Option<EngineConfig>, EngineRefusal> {
+        let Some(engine) = select(&self.node.engines, spec)? else { return Ok(None) };
+
+        match &spec.launch.image {
+            Some(image) => Ok(Some(self.allowed_images.apply(engine, image)?)),
+            None => Ok(Some(engine.clone())),
+        }
+    }
+
+    /// Returns the engine for a shard; `None` for the built-in one, which alone runs a part of a model's layers.
+    pub(crate) fn find(&self, shard: &DesiredShard) -> Result<Option<EngineConfig>, ShardError> {
         if shard.replica.layers != (LayerRange { first: 0, end: shard.spec.layers }) {
             return Ok(None);
         }
-        select(&self.node.engines, &shard.spec).map_err(ShardError::permanent)
+        self.engine_for(&shard.spec).map_err(ShardError::permanent)
     }
 
     /// Returns an engine's access to files, unless it runs as the node's user.
@@ -97,8 +132,10 @@ impl AttachedEngines {
         Some(user.into_access(config.image.is_some()))
     }
 
-    /// Asks the engines about themselves in advance, keeps the disk tier within its limits, and stops the survivors that are not needed.
-    pub(crate) async fn run(self: Arc<Self>, mut orders: watch::Receiver<StandbyOrders>) {
+    /// Asks the engines about themselves in advance, and follows the orders: checks versions, keeps the disk tier within its limits, and
+    /// removes the images and the survivors that are not needed.
+    pub(crate) async fn run(self: Arc<Self>, link: StandbyLink) {
+        let mut orders = link.orders.subscribe();
         let sweep = Arc::clone(&self.disk).run(orders.clone());
         let follow_orders = async {
             orders.mark_changed();
@@ -107,14 +144,29 @@ impl AttachedEngines {
             }
         };
 
-        tokio::join!(self.probes.ask_all(), sweep, follow_orders);
+        tokio::join!(
+            self.probes.ask_all(),
+            sweep,
+            follow_orders,
+            self.report_verdicts(&link),
+            self.remove_old_images(&link)
+        );
     }
 
     /// Judges a model on the engine that would run it. An engine that has not answered by the deadline causes a warning.
     pub(crate) async fn assess(&self, model: Candidate<'_>, deadline: Option<Instant>) -> Assessment {
-        let Ok(Some(config)) = select(&self.node.engines, model.spec) else { return Assessment::default() };
-        let answer = self.probes.answer_by(config, deadline).await;
-        assess(config, answer.as_ref(), Machine { gpu: self.gpu_name(None), memory: machine_memory() }, model)
+        let Ok(Some(config)) = self.engine_for(model.spec) else { return Assessment::default() };
+
+        // A question would pull the image, which no node does for a change that may yet be refused.
+        let lacks_image = model.spec.launch.image.is_some() && !ImageStore::has(&config).await;
+        let answer = if lacks_image { None } else { self.probes.answer_by(&config, deadline).await };
+
+        let has_image = !lacks_image && !matches!(answer, Some(Err(_)));
+        Assessment { has_image, ..assess(&config, answer.as_ref(), self.machine(), model) }
+    }
+
+    pub(super) fn machine(&self) -> Machine<'_> {
+        Machine { gpu: self.gpu_name(None), memory: machine_memory() }
     }
 
     /// Returns the product name of a GPU, or else of the node's first one.

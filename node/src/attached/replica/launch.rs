@@ -67,6 +67,10 @@ impl AttachedEngines {
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<Launched, ShardError> {
+        if shard.spec.launch.image.is_some() {
+            self.ensure_image(config, |work| notes.set(work)).await.map_err(ShardError::transient)?;
+        }
+
         let Adapted { mut config, spec, .. } = self.adapt(config, &shard, notes).await;
         let mut shard = LaunchRequest { spec: &spec, ..shard };
         shard.input.takes_images &= !config.flags(&spec).is_text_only();

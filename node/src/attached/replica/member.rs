@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helixflow_actors::{EngineActivity, GpuLease, GroupLink, ShardError};
 use helixflow_control::DesiredShard;
+use helixflow_model::EngineVersion;
 use helixflow_model::Permille;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -44,6 +45,8 @@ pub(crate) struct Member {
     pub(crate) changed_settings: Vec<String>,
     /// Whether the engine was started without the disk tier of its deployment.
     pub(crate) lacks_disk_tier: bool,
+    /// The version that the engine had at its start.
+    pub(crate) engine_version: Option<EngineVersion>,
 }
 
 struct Membership {
@@ -81,6 +84,7 @@ impl Member {
             record,
             changed_settings: Vec::new(),
             lacks_disk_tier: false,
+            engine_version: config.version,
         };
         member.join(link);
         member

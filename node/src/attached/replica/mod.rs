@@ -3,6 +3,7 @@
 mod adoption;
 pub(super) mod engines;
 mod handshake;
+mod images;
 pub(super) mod launch;
 pub(super) mod member;
 mod ranks;
@@ -13,6 +14,7 @@ mod spawn;
 pub(super) mod survivors;
 mod takeover;
 mod tiers;
+mod verdicts;
 
 use std::sync::Arc;
 use std::time::Duration;

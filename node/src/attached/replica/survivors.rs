@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use helixflow_actors::{EngineStop, SurvivingEngine};
 use helixflow_control::{DesiredShard, StandbyOrders};
-use helixflow_model::{GpuId, ModelId};
+use helixflow_model::GpuId;
 use parking_lot::Mutex;
 
 use super::member::Member;
@@ -29,7 +29,7 @@ pub(crate) struct Survivor {
 #[derive(Default)]
 pub(crate) struct Survivors {
     pub(super) awake: Mutex<Vec<Survivor>>,
-    pub(super) missed_stops: Mutex<Vec<(ModelId, EngineStop)>>,
+    pub(super) missed_stops: Mutex<Vec<(DesiredShard, EngineStop)>>,
 }
 
 impl Survivors {
@@ -45,7 +45,7 @@ impl Survivors {
         self.awake.lock().extract_if(.., |survivor| survivor.record.runs(shard)).next()
     }
 
-    pub(crate) fn take_missed_stops(&self) -> Vec<(ModelId, EngineStop)> {
+    pub(crate) fn take_missed_stops(&self) -> Vec<(DesiredShard, EngineStop)> {
         std::mem::take(&mut self.missed_stops.lock())
     }
 

@@ -116,14 +116,14 @@ impl AttachedEngines {
             EngineEnd::Stopped => return,
         };
 
-        let model = record.shard.spec.id.clone();
+        let model = &record.shard.spec.id;
         tracing::warn!(%model, "{message}");
 
         // All members of a group fail together, so only its head counts.
         let is_head = record.shard.replica.group.as_ref().is_none_or(|group| group.rank == 0);
         if is_head && record.ready.is_some() && record.sleep.is_none() {
             let stop = EngineStop { evidence, error: ShardError::transient(message) };
-            self.survivors.missed_stops.lock().push((model, stop));
+            self.survivors.missed_stops.lock().push((record.shard.clone(), stop));
         }
     }
 

@@ -17,9 +17,7 @@ use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
 use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
-use helixflow_model::{
-    Bytes, GpuId, GpuUse, LaunchOptions, LayerRange, ModelId, ModelSpec, ModelTask, NodeInventory,
-};
+use helixflow_model::{Bytes, GpuId, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
 
 use self::local_sources::LocalSources;
 use crate::attached::{AttachedEngines, EngineConfig};
@@ -91,7 +89,7 @@ impl ShardHost for ShardLoader {
         self.engines.survivors.find(assignment).map(|(progress, _)| progress)
     }
 
-    fn missed_stops(&self) -> Vec<(ModelId, EngineStop)> {
+    fn missed_stops(&self) -> Vec<(DesiredShard, EngineStop)> {
         self.engines.survivors.take_missed_stops()
     }
 
@@ -106,7 +104,7 @@ impl ShardHost for ShardLoader {
         self.engines.survivors.stop_unassigned(&self.weights.link().orders.borrow());
 
         if let Some(config) = self.engines.find(assignment)? {
-            let load = AttachedLoad { loader: self, config, assignment, gpus, notes };
+            let load = AttachedLoad { loader: self, config: &config, assignment, gpus, notes };
             return Box::pin(load.run(weights)).await;
         }
 

@@ -83,7 +83,7 @@ impl WeightKeeper {
         }
 
         let (progress, latest) = watch::channel(FetchProgress::default());
-        let access = engine.and_then(|engine| self.engines.access(engine));
+        let access = engine.and_then(|engine| self.engines.access(&engine));
         let fetched =
             with_progress(self.cache.fetch(shard, access, may_evict, &progress), latest, show).await;
         self.changed.notify_one();

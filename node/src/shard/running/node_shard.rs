@@ -112,6 +112,10 @@ impl RunningShard for NodeShard {
         self.member().is_some_and(|member| member.lacks_disk_tier)
     }
 
+    fn engine_version(&self) -> Option<String> {
+        self.member()?.engine_version.map(|version| version.to_string())
+    }
+
     fn decode_sample(&self) -> Option<DecodeSample> {
         if let Self::Engine(shard) = self { shard.decode_sample() } else { None }
     }

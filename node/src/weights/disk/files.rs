@@ -13,12 +13,12 @@ use std::time::Duration;
 use helixflow_engine::gguf::{Segment, split_file};
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
+use helixflow_proto::file_names::is_path;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 
 use crate::weights::error::FetchError;
 use crate::weights::progress::{FetchStage, ProgressReporter};
-use crate::weights::source::is_path;
 use crate::weights::source::is_sha256;
 
 /// Read buffer in bytes: large enough to hide the cost of a system call, small enough for the CPU cache.

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use helixflow_model::{FolderFile, LayerRange, ModelSource, ModelSpec, WeightFormat};
+use helixflow_proto::file_names::is_path;
 
 use super::downloads::Downloads;
 use super::fetcher::{Fetcher, ModelFile};
@@ -16,7 +17,6 @@ use crate::weights::disk::files;
 use crate::weights::error::FetchError;
 use crate::weights::models::folder::{ModelFolder, header_size, is_weights};
 use crate::weights::models::unlisted_folder;
-use crate::weights::source::is_path;
 use crate::weights::transfer::repository::join;
 
 /// Returns the format of a model's weights.
@@ -77,7 +77,7 @@ pub(super) async fn fetch_folder(
 }
 
 /// Returns the folder that engines read.
-fn folder_path(model: &Fetcher) -> PathBuf {
+pub(super) fn folder_path(model: &Fetcher) -> PathBuf {
     let of_repository = model.file.sources.iter().find_map(|source| match source {
         ModelSource::Hf { repo, revision, file } => {
             Some(join(&format!("{}@{revision}", repo.replace('/', "--")), file))

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use crate::peers::PeerNetwork;
 use crate::weights::disk::cache::CacheDirectory;
+use crate::weights::disk::files::WeightPaths;
 use crate::weights::disk::in_place::EngineAccess;
 use crate::weights::disk::manifest::{Manifests, WeightsPin};
 use crate::weights::error::FetchError;
@@ -27,7 +28,7 @@ use crate::weights::settings::FetchSettings;
 use crate::weights::transfer::partial_file::FetchJob;
 use downloads::Downloads;
 use fetcher::Fetcher;
-use folder::{fetch_folder, is_folder};
+use folder::{fetch_folder, folder_path, is_folder};
 use shard_files::{ShardFiles, position};
 use swarm::{DownloadBoard, Swarm};
 
@@ -82,6 +83,20 @@ pub async fn fetch(
 }
 
 impl WeightCache {
+    /// Returns the file or the folder in which this node has a model, if it has the whole of it.
+    pub(crate) fn place_of(&self, spec: &ModelSpec) -> Result<PathBuf, FetchError> {
+        let fetcher = Fetcher::new(spec, &self.directory.path, &self.settings, None)?;
+        if is_folder(spec) {
+            return Ok(folder_path(&fetcher));
+        }
+
+        let stored = WeightPaths::new(&fetcher.dir, &spec.sha256).complete;
+        match spec.sources.first() {
+            Some(ModelSource::Path(path)) if !stored.is_file() => Ok(PathBuf::from(path)),
+            _ => Ok(stored),
+        }
+    }
+
     /// Ensures that the directory holds what a shard reads. Files and chunks are fetched from other nodes that have them, or else
     /// from the model's sources.
     pub(crate) async fn fetch(

@@ -211,6 +211,11 @@ impl ModelFolder {
         Ok(manifest)
     }
 
+    /// Returns whether the folder has these files, each at its size.
+    pub(crate) fn has_all(&self, files: &[FolderFile]) -> bool {
+        files.iter().all(|file| self.files.get(&file.path).is_some_and(|own| own.size == file.size.0))
+    }
+
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Vec<u8>, FetchError> {
         match &self.place {
             _ if range.is_empty() => Ok(Vec::new()),

@@ -7,6 +7,7 @@ use std::thread;
 
 use helixflow_engine::gguf::Cut;
 use helixflow_model::{Bytes, FolderFile, ModelId, ModelSource, WeightChunk};
+use helixflow_proto::file_names::id_of_file;
 use tokio::sync::watch;
 
 use crate::weights::disk::checksums::{ChecksumCache, Checksums, FileVersion};
@@ -14,12 +15,6 @@ use crate::weights::disk::files::{self, Sha256};
 use crate::weights::error::FetchError;
 use crate::weights::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
 use crate::weights::settings::FetchSettings;
-use crate::weights::source::selection::FIRST_PART;
-
-/// This many digits of a hash keep apart the names that a model id cannot spell.
-const NAME_DIGITS: usize = 12;
-/// The longest name in bytes that becomes a model id as it is. With a hash, it still fits into one.
-const MAX_NAME_BYTES: usize = 100;
 
 /// Blocks that have been read and wait for the thread that hashes the whole file.
 const QUEUED_BLOCKS: usize = 16;
@@ -152,26 +147,8 @@ fn read_chunks(
     Ok(chunks)
 }
 
-/// Returns the file's name without its ending, with '-' for characters that a model id cannot contain. A name with other
-/// letters than ASCII ends with a part of its hash after a colon, which keeps such names apart.
-pub(crate) fn model_id(path: &Path) -> Result<ModelId, FetchError> {
-    let stem = path.file_stem().unwrap_or_default().as_encoded_bytes();
-    // Of a model in several files, the first one names it.
-    let end =
-        stem.windows(FIRST_PART.len()).rposition(|part| part == FIRST_PART.as_bytes()).unwrap_or(stem.len());
-    let stem = stem.get(..end).unwrap_or(stem);
-
-    let spell = |byte: &u8| {
-        if byte.is_ascii_alphanumeric() || b"._-".contains(byte) { char::from(*byte) } else { '-' }
-    };
-    let mut id: String = stem.iter().map(spell).collect();
-    if !stem.is_ascii() || stem.len() > MAX_NAME_BYTES {
-        let hash = Sha256::of(stem);
-        id.truncate(MAX_NAME_BYTES);
-        id = format!("{id}:{}", hash.get(..NAME_DIGITS).unwrap_or_default());
-    }
-
-    ModelId::new(id).map_err(|error| invalid_path(path, error))
+fn model_id(path: &Path) -> Result<ModelId, FetchError> {
+    id_of_file(path).map_err(|error| invalid_path(path, error))
 }
 
 fn text(path: &Path) -> Result<&str, FetchError> {

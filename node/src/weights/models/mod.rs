@@ -2,6 +2,5 @@
 
 pub(super) mod catalogue;
 pub(super) mod folder;
-pub(super) mod hub_name;
 pub(super) mod local;
 pub(super) mod unlisted_folder;

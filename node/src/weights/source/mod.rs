@@ -9,6 +9,7 @@ pub(super) mod selection;
 
 use helixflow_checkpoints::{Store, is_store_address};
 use helixflow_model::ModelSource;
+use helixflow_proto::file_names::is_path;
 
 /// The text is not a valid source.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,14 +107,6 @@ fn hf_source(text: &str) -> Result<ModelSource, &'static str> {
 fn is_word(text: &str, marks: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || marks.contains(c))
-}
-
-/// Returns whether the text is a relative path without empty, `.` or `..` components.
-pub(super) fn is_path(text: &str) -> bool {
-    text.split('/').all(|name| {
-        let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-        plain && !matches!(name, "" | "." | "..")
-    })
 }
 
 /// Returns whether this is a valid SHA-256 of a model. File names contain it, so nothing else may pass.

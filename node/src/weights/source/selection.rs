@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::FolderFile;
+use helixflow_proto::file_names::FIRST_PART;
 use serde::Deserialize;
 
-/// The mark in the name of the first part of a GGUF model.
-pub(crate) const FIRST_PART: &str = "-00001-of-";
 /// The files of a folder by their paths, with their sizes.
 pub(crate) type FileSizes = BTreeMap<String, u64>;
 

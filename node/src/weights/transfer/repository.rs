@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use helixflow_proto::file_names::is_path;
 use http::HeaderMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -9,7 +10,6 @@ use serde::de::DeserializeOwned;
 use super::http_response::next_page;
 use super::hub_client::{HubClient, Wanted};
 use crate::weights::error::FetchError;
-use crate::weights::source::is_path;
 use crate::weights::source::is_sha256;
 
 /// Maximum size of an answer of the hub's API.

@@ -75,7 +75,7 @@ freeze_structs! {
     Requirements { vendors: BTreeSet<DeviceKind>, features: BTreeSet<DeviceFeature> };
     VersionSettings {
         regions: BTreeSet<Region>, traffic: Traffic, chunks: Vec<WeightChunk>, max_staleness_s: Option<u32>,
-    } newer { node_selector };
+    } newer { node_selector, engine_check };
     WeightChunk { size: Bytes, sha256: String, layer: Option<u32> };
     Replica { generation: Generation, model: ModelKey, shards: Vec<Shard>, placed: Epoch, reason: MoveReason };
     Shard { node: NodeId, layers: LayerRange } newer { gpus };

@@ -14,9 +14,9 @@ use helixflow_model::{
 };
 
 use crate::attached::config::EngineConfig;
-use crate::attached::dialect::flags::flag_of;
+use crate::attached::dialect::flags::{TRUST_REMOTE_CODE, flag_of};
 use crate::attached::plan::sizing::sizing;
-use crate::attached::probe::Answer;
+use crate::attached::probe::{Answer, EngineFacts, UNKNOWN_PYTHON};
 use crate::attached::recipes::{self, Adapted, EngineSite};
 
 /// A model that is about to be added.
@@ -49,6 +49,8 @@ pub(crate) struct Assessment {
     pub(crate) tuning: Tuning,
     pub(crate) command: Vec<String>,
     pub(crate) sizing: Option<GpuSizing>,
+    /// Whether the prediction rests on the answer of the model's own image.
+    pub(crate) has_image: bool,
 }
 
 /// Judges a model on an engine. `answer` is `None` for a kind of engine that cannot be asked.
@@ -79,10 +81,7 @@ pub(crate) fn assess(
     }
 
     found.objections.extend(model.traits.and_then(|traits| pooling::objection(site, &adapted.spec, traits)));
-    if let Some(problem) = site.facts.and_then(|facts| facts.unknown_argument(config, &command)) {
-        let next = "correct the deployment, the recipe or the nodes' configuration, or use another version of the engine";
-        found.objections.push(format!("{} {problem}: {next}", title(site)));
-    }
+    found.objections.extend(argument_objection(site, &command));
 
     if let Some(recipe) = &recipe {
         check_recipe(recipe, &adapted, machine.memory, &mut found);
@@ -96,6 +95,47 @@ pub(crate) fn assess(
     adapted.config.version.take_if(|_| model.recipes.is_none());
     let sizing = model.layout.and_then(|layout| sizing(&adapted.config, &adapted.spec, layout));
     Assessment { recipe, sizing, command: command_line::without_secrets(command), ..found }
+}
+
+/// Returns why an engine is expected to fail on a version that the cluster has already. `classes` are the model's `architectures`.
+pub(crate) fn objections_to_version(
+    config: &EngineConfig,
+    facts: Option<&EngineFacts>,
+    machine: Machine<'_>,
+    spec: &ModelSpec,
+    classes: &[String],
+) -> Vec<String> {
+    let site = EngineSite { config, facts, gpu: machine.gpu };
+    let adapted = site.adapt(spec);
+    let mut found = Assessment::default();
+
+    // A version does not say what its repository's code defines.
+    if !classes.is_empty() && !config.flags(&adapted.spec).has(TRUST_REMOTE_CODE) {
+        let traits = ModelTraits { classes: classes.to_vec(), ..ModelTraits::default() };
+        loading::check(site, &adapted.spec, &traits, &mut found);
+    }
+
+    let command = command_line::example(&adapted, &parsing::input(&adapted, None));
+    found.objections.extend(argument_objection(site, &command));
+
+    if let Some(recipe) = &spec.recipe {
+        check_recipe(recipe, &adapted, machine.memory, &mut found);
+    }
+
+    found.objections
+}
+
+fn argument_objection(site: EngineSite<'_>, command: &[String]) -> Option<String> {
+    let problem = site.facts?.unknown_argument(site.config, command)?;
+    let next = "correct the deployment, the recipe or the nodes' configuration, or use another version of the engine";
+
+    Some(format!("{} {problem}: {next}", title(site)))
+}
+
+/// Returns the objection to a deployment's image whose engine has not answered. The image may well be another program.
+pub(crate) fn image_objection(config: &EngineConfig, answer: Option<&Answer>) -> Option<String> {
+    let problem = answer?.as_ref().err().filter(|problem| *problem != UNKNOWN_PYTHON)?;
+    Some(format!("the engine {} does not answer in this image: {problem}", config.name))
 }
 
 /// Warns of an engine that has not answered, or whose version is not supported.

@@ -1,4 +1,4 @@
-//! Matches the GPUs of a recipe against a product name. Pure.
+//! Matches the GPUs of a recipe against a product name.
 
 /// The products of each generation that share its kernels. Blackwell's workstation cards have other ones, and are left out.
 const GENERATIONS: [(&str, &[&str]); 6] = [
@@ -11,10 +11,20 @@ const GENERATIONS: [(&str, &[&str]); 6] = [
 ];
 
 /// Returns whether a product, as its driver names it, is of a generation or has a word in its name.
-pub(super) fn is_gpu(product: &str, wanted: &str) -> bool {
+pub fn is_gpu(product: &str, wanted: &str) -> bool {
     let has_word = |word: &str| product.split([' ', '-']).any(|own| own.eq_ignore_ascii_case(word));
     match GENERATIONS.iter().find(|(generation, _)| generation.eq_ignore_ascii_case(wanted)) {
         Some((_, products)) => products.iter().any(|word| has_word(word)),
         None => has_word(wanted),
     }
+}
+
+/// Returns the names of the generations.
+pub(crate) fn generations() -> [&'static str; GENERATIONS.len()] {
+    GENERATIONS.map(|(generation, _)| generation)
+}
+
+/// Returns whether a word names a generation, or one of their products.
+pub(crate) fn is_known_gpu(wanted: &str) -> bool {
+    GENERATIONS.iter().flat_map(|(_, products)| *products).any(|product| is_gpu(product, wanted))
 }

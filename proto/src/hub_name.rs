@@ -6,8 +6,7 @@ use std::path::Path;
 
 use helixflow_model::{ModelId, ModelSpec};
 
-use super::local::model_id;
-use crate::weights::source::is_path;
+use crate::file_names::{id_of_file, is_path};
 
 /// The branch of a name without a revision.
 const MAIN: &str = "main";
@@ -27,17 +26,17 @@ pub struct InvalidHubName(String);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HubName {
     /// `OWNER/NAME`.
-    pub(crate) repo: String,
+    pub repo: String,
     /// A branch, a tag or a commit.
-    pub(crate) revision: String,
+    pub revision: String,
     /// The model's folder in the repository; empty for its top level.
-    pub(crate) folder: String,
+    pub folder: String,
     /// The GGUF file, by its name or by its quantization.
-    pub(crate) gguf: Option<String>,
+    pub gguf: Option<String>,
     /// The model's id.
-    pub(crate) id: ModelId,
+    pub id: ModelId,
     /// The other names by which clients may request the model.
-    pub(crate) aliases: BTreeSet<String>,
+    pub aliases: BTreeSet<String>,
 }
 
 /// The parts of a name.
@@ -62,7 +61,7 @@ impl HubName {
     }
 
     /// Returns the name with a commit in place of its revision. The id and the aliases stay.
-    pub(crate) fn at_commit(self, commit: String) -> Result<Self, InvalidHubName> {
+    pub fn at_commit(self, commit: String) -> Result<Self, InvalidHubName> {
         if is_path(&commit) { Ok(Self { revision: commit, ..self }) } else { Err(InvalidHubName(commit)) }
     }
 
@@ -111,9 +110,11 @@ impl HubName {
             named.collect::<Vec<_>>().join("/") + &tag.map(|tag| format!(":{tag}")).unwrap_or_default();
         // An address keeps the id that earlier releases gave it: the last name in it.
         let id = match file {
-            Some(file) if is_address || ModelId::new(full.clone()).is_err() => model_id(Path::new(file)).ok(),
+            Some(file) if is_address || ModelId::new(full.clone()).is_err() => {
+                id_of_file(Path::new(file)).ok()
+            }
             None if is_address && tag.is_none() && folder.is_empty() => {
-                model_id(Path::new(&format!("{name}.folder"))).ok()
+                id_of_file(Path::new(&format!("{name}.folder"))).ok()
             }
             _ => ModelId::new(full.clone()).ok(),
         }?;

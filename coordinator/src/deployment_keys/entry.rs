@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use helixflow_coordinator::NOBODY;
 use helixflow_model::{GpuRequest, InvalidSetting, Quantization};
+use helixflow_policy::state::NOBODY;
 use helixflow_proto::v1::{
     Autoscaling, Deployment, LaunchOptions, LoraLimits, Parallelism, PrefillOptions, PrefillScaling,
     RolloutStrategy,
@@ -18,7 +18,7 @@ use super::scalar::{optional_scalar, scalar};
 /// The keys of a deployment. Those with their default value are not written.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "keys such as `model` and `replicas`")]
-pub(super) struct Entry {
+pub struct DeploymentEntry {
     #[serde(skip_serializing_if = "is_default")]
     model: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -39,6 +39,8 @@ pub(super) struct Entry {
     data_parallel_size: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
     engine: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    image: Option<String>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
     engine_args: Vec<String>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
@@ -239,9 +241,9 @@ fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
     Some(value).filter(|value| !is_default(value))
 }
 
-impl Entry {
+impl DeploymentEntry {
     /// Returns the keys that turn a feature on, and that have no value here.
-    pub(super) fn unset_features(&self) -> impl Iterator<Item = &'static str> {
+    pub fn unset_features(&self) -> impl Iterator<Item = &'static str> {
         let unset = [
             self.autoscaling.is_none(),
             self.lora.is_none(),
@@ -256,7 +258,8 @@ impl Entry {
             .filter_map(|(key, is_unset)| is_unset.then_some(key))
     }
 
-    pub(super) fn into_deployment(self, name: String) -> Result<Deployment, InvalidSetting> {
+    /// Returns the deployment with this name.
+    pub fn into_deployment(self, name: String) -> Result<Deployment, InvalidSetting> {
         check_one_size("replicas", self.replicas, self.autoscaling)?;
         let (prefill_options, prefill) = self.prefill.map(PrefillKeys::into_messages).transpose()?.unzip();
         if self.tenants.as_ref().is_some_and(Vec::is_empty) {
@@ -296,6 +299,7 @@ impl Entry {
                 sleep: self.sleep.unwrap_or_default(),
                 prefill: prefill_options,
                 is_prefill: false,
+                image: self.image.unwrap_or_default(),
                 kv_cache: self.kv_cache.map(Into::into),
                 trust_remote_code: self.trust_remote_code.unwrap_or_default(),
                 lora: self.lora.map(|keys| LoraLimits {
@@ -343,7 +347,7 @@ impl Entry {
     }
 }
 
-impl From<Deployment> for Entry {
+impl From<Deployment> for DeploymentEntry {
     fn from(deployment: Deployment) -> Self {
         let LaunchOptions {
             engine_args,
@@ -354,6 +358,7 @@ impl From<Deployment> for Entry {
             prefill,
             trust_remote_code,
             kv_cache,
+            image,
             ..
         } = deployment.launch.unwrap_or_default();
 
@@ -379,6 +384,7 @@ impl From<Deployment> for Entry {
             autoscaling: deployment.autoscaling.map(Into::into),
             gpus: GpuRequest::from_thousandths(deployment.gpu_thousandths).ok().map(Gpus),
             engine: unless_default(deployment.engine),
+            image: unless_default(image),
             engine_args,
             context: deployment.context,
             quantize: Quantization::from_name(&deployment.quantization)
