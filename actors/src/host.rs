@@ -132,6 +132,11 @@ pub trait RunningShard: Send + Sync + 'static {
         false
     }
 
+    /// Returns the context that the shard's attached engine holds.
+    fn measured_context(&self) -> Option<u32> {
+        None
+    }
+
     /// Returns the version that the shard's attached engine reports.
     fn engine_version(&self) -> Option<String> {
         None

@@ -114,6 +114,7 @@ impl<R: RunningShard> ShardSlot<R> {
             awaits_member: running.and_then(RunningShard::group).is_some_and(|group| group.is_suspect()),
             changed_settings: running.map(RunningShard::changed_settings).unwrap_or_default(),
             engine_version: running.and_then(RunningShard::engine_version),
+            context: running.and_then(RunningShard::measured_context),
             lacks_disk_tier: running.is_some_and(RunningShard::lacks_disk_tier),
             decode: running.and_then(RunningShard::decode_sample),
             reasoning_efforts: running.and_then(RunningShard::reasoning_efforts),

@@ -151,6 +151,8 @@ pub struct ShownModel {
     pub version: String,
     pub layers: u32,
     pub context: u32,
+    /// Whether the context may turn out shorter, because no replica has run yet.
+    pub context_is_estimate: bool,
     pub replicas_wanted: u32,
     /// The percentage of the requests without a version that it gets; null if the coordinator does not report it.
     pub traffic_percent: Option<u32>,
@@ -347,7 +349,8 @@ impl From<v1::ModelStatus> for ShownModel {
             id: spec.id,
             version: spec.version,
             layers: spec.layers,
-            context: spec.context,
+            context: wire.measured_context.unwrap_or(spec.context),
+            context_is_estimate: wire.context_is_estimate,
             replicas_wanted: spec.replicas,
             traffic_percent: wire.traffic_percent,
             regions: wire.regions,

@@ -23,6 +23,7 @@ pub mod engine_check;
 pub mod failover;
 pub mod handover;
 pub mod heat;
+pub mod measurement;
 pub mod model_setup;
 pub mod placement;
 pub mod power;

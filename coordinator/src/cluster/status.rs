@@ -6,6 +6,7 @@ use std::time::Duration;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ClusterId, CoordinatorId, Fence, ModelSpec, NodeId, Region, ReplicaId};
 use helixflow_policy::check::check;
+use helixflow_policy::measurement::Measurements;
 use helixflow_policy::problems::{ClusterProblem, ProblemKind};
 use helixflow_policy::state::{
     BatchBacklog, ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord,
@@ -59,7 +60,13 @@ impl Sources<'_> {
                 .map(|(id, record)| coordinator(raft, *id, record, self.storage.get(id).copied()))
                 .collect(),
             nodes: state.nodes().iter().map(|(id, node)| self.node(*id, node)).collect(),
-            models: models(state),
+            models: models(
+                state,
+                &Measurements::new(
+                    state,
+                    self.reports.iter().flat_map(|(_, received)| &received.report.replicas),
+                ),
+            ),
             violations: check(state).into_iter().map(|violation| violation.0).collect(),
             freshness: Some(freshness(reading)),
             shortfalls: self.shortfalls,
@@ -170,7 +177,7 @@ fn regions(state: &ClusterState) -> Vec<RegionState> {
 }
 
 /// Returns the models by name; the newest version of each is the last.
-fn models(state: &ClusterState) -> Vec<ModelStatus> {
+fn models(state: &ClusterState, measurements: &Measurements<'_>) -> Vec<ModelStatus> {
     let replicas = |key: &ModelKey| {
         let is_of_model = |(_, replica): &(&ReplicaId, &Replica)| replica.model == *key;
         state
@@ -190,6 +197,8 @@ fn models(state: &ClusterState) -> Vec<ModelStatus> {
             model: Some(model),
             details,
             replicas: replicas(key),
+            measured_context: measurements.of(key).map(|measurement| measurement.context),
+            context_is_estimate: measurements.is_estimate(key),
             regions: state.version_settings(key).regions.iter().map(ToString::to_string).collect(),
             max_staleness_s: state.version_settings(key).max_staleness_s,
             traffic_percent: Some(state.version_settings(key).traffic.0.into()),
@@ -296,7 +305,9 @@ mod tests {
             state.apply(index, Command::AddVersion { spec, settings: Some(Box::default()) });
         }
 
-        let versions = models(&state).into_iter().filter_map(|status| Some(status.model?.version));
+        let versions = models(&state, &Measurements::new(&state, []))
+            .into_iter()
+            .filter_map(|status| Some(status.model?.version));
         assert_eq!(versions.collect::<Vec<_>>(), ["b", "c", "a"]);
     }
 }

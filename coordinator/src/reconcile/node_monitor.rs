@@ -11,8 +11,8 @@ use helixflow_model::{
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
-use helixflow_policy::placement::engine_obstacles;
 use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs, PlacementPlan};
+use helixflow_policy::placement::{VerdictWait, engine_obstacles};
 use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{ClusterState, Command, Heat};
 use tokio::time::Instant;
@@ -22,6 +22,7 @@ pub(super) struct NodeMonitor {
     /// The time without a report after which a node is lost.
     pub(super) lease: Duration,
     started: Instant,
+    verdict_wait: VerdictWait,
     report_times: ReportTimes,
     /// When the last processed report of each node arrived.
     processed: BTreeMap<NodeId, Instant>,
@@ -39,6 +40,7 @@ impl NodeMonitor {
         Self {
             lease,
             started: now,
+            verdict_wait: VerdictWait::default(),
             report_times: ReportTimes::begin(lease, state, Duration::ZERO),
             processed: BTreeMap::new(),
             failures: FailureLog::default(),
@@ -143,7 +145,7 @@ impl NodeMonitor {
         let standby: Vec<_> =
             reports.iter().map(|(id, received)| (id, received.report.standby.as_ref())).collect();
 
-        PlacementInputs {
+        let mut inputs = PlacementInputs {
             engine_obstacles: engine_obstacles(state, &standby),
             silences: leases.witnessed_silences(state, self.lease),
             loading: shards().filter_map(|shard| Some((shard.fence, shard.loading_for?))).collect(),
@@ -176,8 +178,10 @@ impl NodeMonitor {
                 .filter_map(|(id, received)| Some((id, received.report.standby.clone()?)))
                 .collect(),
             ..PlacementInputs::default()
-        }
-        .without_withdrawn(state)
+        };
+
+        self.verdict_wait.hold(state, &mut inputs, now.saturating_duration_since(self.started));
+        inputs.without_withdrawn(state)
     }
 }
 

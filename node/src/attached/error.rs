@@ -11,6 +11,9 @@ use helixflow_actors::ShardError;
 use helixflow_model::GpuId;
 use serde_json::Value;
 
+/// The advice by which the explanation of an engine's exit says that its context does not fit into its memory.
+pub(super) const CONTEXT_TOO_LONG: &str = "set `context` to at most that, or remove the key";
+
 /// Why an engine did not compute a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EngineError {
@@ -132,6 +135,8 @@ impl From<LaunchError> for ShardError {
     fn from(error: LaunchError) -> Self {
         match error {
             LaunchError::TooFewGpus { .. } | LaunchError::Partitioned { .. } => Self::permanent(error),
+            // Each further attempt would load the weights again, and end the same way.
+            LaunchError::Ended { ref how, .. } if how.contains(CONTEXT_TOO_LONG) => Self::permanent(error),
             _ => Self::transient(error),
         }
     }

@@ -83,6 +83,7 @@ impl ShardReport {
             changed_settings: Vec::new(),
             lacks_disk_tier: false,
             engine_version: None,
+            context: None,
             decode: None,
             reasoning_efforts: None,
         }

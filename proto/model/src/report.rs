@@ -207,6 +207,9 @@ pub struct ShardReport {
     /// Whether the engine runs without the disk tier of its deployment, because that disk had failed at its start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk_tier: bool,
+    /// The context that its attached engine holds, which may be shorter than that of the version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub context: Option<u32>,
     /// The version that its attached engine reports, such as `0.36.0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine_version: Option<String>,

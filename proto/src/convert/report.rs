@@ -127,6 +127,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             awaits_member: report.awaits_member,
             changed_settings: report.changed_settings,
             lacks_disk_tier: report.lacks_disk_tier,
+            context: report.context,
             engine_version: report.engine_version.unwrap_or_default(),
             decode: report.decode.map(Into::into),
             reasoning_efforts: report.reasoning_efforts.map(|levels| v1::ReasoningEfforts { levels }),
@@ -170,6 +171,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             awaits_member: wire.awaits_member,
             changed_settings: wire.changed_settings,
             lacks_disk_tier: wire.lacks_disk_tier,
+            context: wire.context,
             engine_version: Some(wire.engine_version).filter(|version| !version.is_empty()),
             decode: wire.decode.map(Into::into),
             reasoning_efforts: wire
@@ -475,6 +477,7 @@ mod tests {
                 awaits_member: true,
                 changed_settings: vec!["command".to_owned()],
                 lacks_disk_tier: true,
+                context: Some(80_000),
                 engine_version: Some("0.36.0".to_owned()),
                 decode: Some(DecodeSample { sequences: 3, context_tokens: 4, token_micros: 5 }),
                 reasoning_efforts: Some(vec!["low".to_owned(), "max".to_owned()]),

@@ -15,6 +15,9 @@ use serde_json::{Value, json};
 use crate::models_are_served_by_their_names::repository;
 use crate::vllm_computes_for_nodes::path;
 
+/// The warning of a dry run whose estimate may be far off.
+const ROUGH: &str = "the weights nearly fill the GPUs";
+
 /// The memory of eight H200 in MiB.
 const MEMORY: u64 = 8 * 143_771;
 
@@ -70,9 +73,16 @@ fn command_lines(fleet: &Fleet, tunes: bool) -> Result<Vec<Value>> {
             (planned, notes) = plan(fleet, &keys)?;
         }
 
-        let is_expected =
-            |line: &str| !line.contains("warning") || line.ends_with("use a machine with more memory");
+        let is_expected = |line: &str| {
+            !line.contains("warning")
+                || line.ends_with("use a machine with more memory")
+                || line.contains(ROUGH)
+        };
         ensure!(notes.lines().all(is_expected), "{notes}");
+
+        // The published runs of these two had far less cache than the formula gives.
+        let is_far_off = ["zai-org/GLM-5.3", "MiniMaxAI/MiniMax-M3"].contains(&model.repo);
+        ensure!(!is_far_off || notes.contains(ROUGH), "{notes}");
 
         let row = row(model.repo, &planned)?;
         wrong.extend((!page.lines().any(|line| line == row)).then(|| format!("{row}\n")));

@@ -90,25 +90,34 @@ fn load(name: &str, text: &str) -> Result<()> {
         | "cluster-configs/engines/sglang.toml"
         | "cluster-configs/engines/vllm.toml"
         | "cluster-configs/engines/vllm-cpu.toml" => engines(text),
-        "cluster-configs/recipes/deepseek-v32.toml"
+        "cluster-configs/recipes/beam.toml"
+        | "cluster-configs/recipes/deepseek-v32.toml"
         | "cluster-configs/recipes/deepseek-v4.toml"
         | "cluster-configs/recipes/deepseek-v41.toml"
+        | "cluster-configs/recipes/ergo.toml"
+        | "cluster-configs/recipes/flint.toml"
         | "cluster-configs/recipes/glm-5-flash.toml"
         | "cluster-configs/recipes/glm-5.toml"
         | "cluster-configs/recipes/granite-4.toml"
         | "cluster-configs/recipes/hy-4.toml"
+        | "cluster-configs/recipes/inkling.toml"
         | "cluster-configs/recipes/kimi-k2.toml"
         | "cluster-configs/recipes/kimi-k25.toml"
         | "cluster-configs/recipes/kimi-k3.toml"
         | "cluster-configs/recipes/lfm-2.toml"
+        | "cluster-configs/recipes/ling-3.toml"
         | "cluster-configs/recipes/llama-4.toml"
         | "cluster-configs/recipes/mimo-v2.toml"
+        | "cluster-configs/recipes/minicpm-5.toml"
         | "cluster-configs/recipes/minimax-m2.toml"
         | "cluster-configs/recipes/minimax-m3.toml"
         | "cluster-configs/recipes/mistral.toml"
+        | "cluster-configs/recipes/muse-spark.toml"
         | "cluster-configs/recipes/olmo-3.toml"
         | "cluster-configs/recipes/qwen-3.5.toml"
-        | "cluster-configs/recipes/qwen-4.toml" => {
+        | "cluster-configs/recipes/qwen-4.toml"
+        | "cluster-configs/recipes/step-5.toml"
+        | "cluster-configs/recipes/zaya.toml" => {
             toml::from_str::<Recipe>(text)?.check("name").map_err(anyhow::Error::msg)
         }
         "cluster-configs/models.toml" => Ok(Catalogue::parse(text).map(drop)?),

@@ -44,6 +44,7 @@ mod engine_agrees_with_transformers;
 mod engine_is_exact;
 mod engine_keeps_the_quality_of_f32;
 mod engine_reads_every_tensor_type;
+mod engines_measure_the_context;
 mod engines_outlive_their_node;
 mod engines_pool_as_models_ask;
 mod engines_run_in_containers;

@@ -18,7 +18,7 @@ const FP8: &str = "--kv-cache-dtype=fp8";
 const BLOCKS: &str = "--block-size=128";
 
 /// Starts nodes with two entries for vLLM, and publishes a model of each family.
-fn start(nodes: &str, gpus: &str) -> Result<Fleet> {
+pub(crate) fn start(nodes: &str, gpus: &str) -> Result<Fleet> {
     let setup = FleetSetup::new()?;
     stand_in_facts::install(setup.folder(), "0.36.0", &FAMILIES, "")?;
 
@@ -57,7 +57,7 @@ fn start(nodes: &str, gpus: &str) -> Result<Fleet> {
 }
 
 /// Runs a command that must succeed, and returns both of its outputs.
-fn run(fleet: &Fleet, arguments: &[&str]) -> Result<String> {
+pub(crate) fn run(fleet: &Fleet, arguments: &[&str]) -> Result<String> {
     let output = fleet.cluster.run(arguments)?;
     Ok(stderr_of(&output) + &stdout_of(output)?)
 }

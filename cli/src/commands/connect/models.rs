@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use crate::context::credentials::API_KEY;
 use crate::context::endpoint::runtime;
 use crate::context::http_api::HttpAccess;
+use crate::output::terminal;
 use crate::output::terminal::escape;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,6 +25,8 @@ struct ListedModel {
     id: ModelId,
     task: Option<String>,
     max_model_len: Option<u32>,
+    #[serde(default)]
+    context_is_estimate: bool,
     #[serde(default)]
     aliases: Vec<String>,
     /// The base model of an adapter.
@@ -107,7 +110,14 @@ fn choose(mut models: Vec<ListedModel>, name: Option<&str>) -> anyhow::Result<(S
         None => model.parent.is_none(),
     };
     match models.iter().filter(is_wanted).collect::<Vec<_>>()[..] {
-        [ListedModel { id, max_model_len: Some(context), .. }] => {
+        [ListedModel { id, max_model_len: Some(context), context_is_estimate, .. }] => {
+            if *context_is_estimate {
+                let next = "run this command again once a replica is ready";
+                terminal::message(format_args!(
+                    "warning: the context of {id} is estimated at {context} tokens: {next}"
+                ));
+            }
+
             Ok((name.unwrap_or(id.as_str()).to_owned(), *context))
         }
         _ => bail!(

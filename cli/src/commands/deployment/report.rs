@@ -93,11 +93,13 @@ fn estimate_json(estimate: &MemoryEstimate) -> Value {
         kv_tokens,
         conversations,
         conversation_tokens,
+        is_measured,
+        ..
     } = estimate;
 
     json!({
         "gpu": gpu, "gpus": gpus, "context": context, "weight_bytes": weight_bytes, "kv_bytes": kv_bytes, "kv_tokens": kv_tokens,
-        "conversations": conversations, "conversation_tokens": conversation_tokens,
+        "conversations": conversations, "conversation_tokens": conversation_tokens, "is_measured": is_measured,
     })
 }
 
@@ -107,7 +109,8 @@ pub(crate) fn print_estimates(estimates: &[MemoryEstimate]) -> anyhow::Result<()
         return Ok(());
     }
 
-    let mut table = terminal::table(&["each replica on", "weights", "KV cache", "context", "concurrency"]);
+    let mut table =
+        terminal::table(&["each replica on", "weights", "KV cache", "context", "concurrency", "source"]);
     for estimate in estimates {
         let MemoryEstimate { gpu, gpus, kv_tokens, conversations, conversation_tokens, .. } = estimate;
         let has_cache = |text: String| if estimate.kv_bytes == 0 { "–".to_owned() } else { text };
@@ -117,6 +120,7 @@ pub(crate) fn print_estimates(estimates: &[MemoryEstimate]) -> anyhow::Result<()
             has_cache(format!("{}, {kv_tokens} tokens", Bytes(estimate.kv_bytes))),
             estimate.context.to_string(),
             has_cache(format!("{conversations} × {conversation_tokens} tokens")),
+            if estimate.is_measured { "measured" } else { "estimate" }.to_owned(),
         ]);
     }
 

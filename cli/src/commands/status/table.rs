@@ -196,7 +196,11 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
             model.id.clone(),
             model.version.clone(),
             model.layers.to_string(),
-            model.context.to_string(),
+            if model.context_is_estimate {
+                format!("{} (estimate)", model.context)
+            } else {
+                model.context.to_string()
+            },
             format!("{ready} of {} ready", model.replicas_wanted),
             requests(model).unwrap_or_else(|| "–".to_owned()),
             placed.collect::<Vec<_>>().join("\n"),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use helixflow_model::{ModelId, ModelSpec, ModelTask, RecipeChat, TenantId};
+use helixflow_policy::measurement::Measurements;
 use helixflow_policy::routing::Candidate;
 use helixflow_policy::state::ModelKey;
 use helixflow_proto::v1::AvailableModel;
@@ -17,6 +18,8 @@ pub(crate) struct CatalogEntry {
     /// The base model of an adapter, if the tenant may use it.
     pub(crate) parent: Option<String>,
     pub(crate) context: Option<u32>,
+    /// Whether the context may turn out shorter, because no replica has run yet.
+    pub(crate) context_is_estimate: bool,
     pub(crate) architecture: Option<String>,
     pub(crate) task: Option<ModelTask>,
     /// The levels of reasoning effort, the lowest first; `None` if neither an added recipe nor a ready replica names them.
@@ -32,6 +35,7 @@ impl From<CatalogEntry> for AvailableModel {
             aliases: entry.aliases,
             task: task.as_str().unwrap_or_default().to_owned(),
             context: entry.context.unwrap_or_default(),
+            context_is_estimate: entry.context_is_estimate,
             parent: entry.parent.unwrap_or_default(),
             reasoning_efforts: entry.efforts.unwrap_or_default(),
         }
@@ -45,12 +49,14 @@ pub(super) fn list(
     version: Option<&str>,
 ) -> BTreeMap<ModelId, CatalogEntry> {
     let reported_efforts = reported_efforts(snapshot);
+    let measurements =
+        Measurements::new(&snapshot.state, snapshot.table.candidates().filter_map(Candidate::shard));
 
     let mut models = BTreeMap::new();
     for served in snapshot.table.served().filter(|served| version.is_none_or(|name| served.version == name)) {
         let id = served.model;
-        let spec =
-            snapshot.state.models().get(&ModelKey { id: id.clone(), version: served.version.to_owned() });
+        let key = ModelKey { id: id.clone(), version: served.version.to_owned() };
+        let spec = snapshot.state.models().get(&key);
 
         let model = models.entry(id.clone()).or_insert_with(|| {
             let of_recipe = spec.and_then(|spec| efforts_of_recipes(snapshot, spec));
@@ -60,12 +66,19 @@ pub(super) fn list(
                 id: id.clone(),
                 aliases: Vec::new(),
                 parent: None,
-                context: spec.map(|spec| spec.context),
+                context: measurements
+                    .of(&key)
+                    .map(|measured| measured.context)
+                    .or(spec.map(|spec| spec.context)),
+                context_is_estimate: measurements.is_estimate(&key),
                 architecture: spec.map(|spec| spec.architecture.to_string()),
                 task: spec.map(ModelSpec::task),
                 efforts: of_recipe.or(reported),
             }
         });
+
+        // During a rollout, a request may also reach an older version.
+        model.context = model.context.into_iter().chain(measurements.live_context(&key)).min();
 
         // The aliases of older versions work as long as these are served.
         let of_deployment =

@@ -4,13 +4,14 @@
 //! a verdict is pending. Node 3 may not run that repository, so the rollout replaces the replicas of nodes 1 and 2, and then waits.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use helixflow_model::{EngineFitness, NodeId, PoolRole, StandbyReport};
 
-use super::ShortfallReason;
 use super::demand::Demand;
 use super::planner::Planner;
 use super::search::Search;
+use super::{PlacementInputs, ShortfallReason};
 use crate::state::{ClusterState, ModelKey, ReplicaPool, RolloutPhase};
 
 /// The reason why a node's engine gets no replica of a version.
@@ -59,6 +60,37 @@ fn obstacle(pool: ReplicaPool<'_>, report: Option<&StandbyReport>) -> Option<Eng
         EngineFitness::Fit => None,
         EngineFitness::Pending => Some(EngineObstacle::Pending(verdict.detail.clone())),
         EngineFitness::Unfit => Some(EngineObstacle::Unfit(verdict.detail.clone())),
+    }
+}
+
+/// Holds a new version back until all nodes have answered, so that its replicas go to the best nodes, and not to the quickest ones.
+#[derive(Default)]
+pub struct VerdictWait {
+    /// The time at which this leader first saw each of the checked pools.
+    first_seen: BTreeMap<ModelKey, Duration>,
+}
+
+impl VerdictWait {
+    /// The longest wait. A node answers within a second, unless it pulls an image or has lost its coordinator.
+    pub const LIMIT: Duration = Duration::from_secs(5);
+
+    /// Makes every live node pending for a new pool on which one of them is.
+    pub fn hold(&mut self, state: &ClusterState, inputs: &mut PlacementInputs, now: Duration) {
+        let first_seen = |key: &ModelKey| self.first_seen.get(key).copied().unwrap_or(now);
+        self.first_seen =
+            state.checked_pools().map(|pool| (pool.key.clone(), first_seen(pool.key))).collect();
+
+        for (key, obstacles) in &mut inputs.engine_obstacles {
+            let is_new =
+                self.first_seen.get(key).is_some_and(|since| now.saturating_sub(*since) < Self::LIMIT);
+            let is_pending = |node| matches!(obstacles.get(node), Some(EngineObstacle::Pending(_)));
+
+            if is_new && inputs.live.iter().any(is_pending) {
+                for node in &inputs.live {
+                    obstacles.entry(*node).or_insert(EngineObstacle::Pending(String::new()));
+                }
+            }
+        }
     }
 }
 

@@ -42,7 +42,7 @@ mod unfit_reason;
 pub use context_fit::{NoContextFits, longest_context, memory_estimates};
 pub(crate) use context_fit::{gpu_memory_limit, longest_context_within, placeable_replicas};
 pub use drain::MAX_REPLACEMENTS;
-pub use engine_obstacles::{EngineObstacle, EngineObstacles, engine_obstacles};
+pub use engine_obstacles::{EngineObstacle, EngineObstacles, VerdictWait, engine_obstacles};
 pub use failures::{FailureLog, ShardFailure};
 pub(crate) use gpu_needs::is_on_attached_engine;
 pub use losses::LossLog;

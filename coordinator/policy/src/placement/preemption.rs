@@ -231,6 +231,12 @@ impl<'a> Planner<'a> {
             return Claim::Nothing;
         }
 
+        // A paused canary that displaced a loading old replica could be ready first, and would then get all requests.
+        let old_is_loading = old_ready == 0 && old.iter().any(|demand| demand.serving > 0);
+        if deployment.paused_at().is_some() && old_is_loading {
+            return Claim::Nothing;
+        }
+
         if old_placed < floor.max(1)
             && old_placed + new_placed < deployment.spec.replicas
             && old_ready == old_placed

@@ -57,6 +57,10 @@ pub enum ProblemKind {
     /// A stored recipe has a value that `recipe add` would refuse, because it can never work. The rest of the recipe applies. Next step:
     /// print the recipe with `helixflow recipe show NAME`, correct it, and add it again.
     InvalidRecipe,
+    /// The engines of a model have memory for less than 131,072 tokens of context, and for clearly less than was estimated. Clients are told
+    /// the real length, so coding agents compact often. Next step: make room with an FP8 cache, more `gpus` or a smaller variant;
+    /// `helixflow model rollout MODEL --dry-run` names the tuning. To accept the length, set it as the deployment's `context`.
+    ShortContext,
     /// Replicas cannot load a LoRA adapter, so its requests fail. Next step: correct the adapter's files and add it again, or remove it.
     AdapterFailed,
     /// In the last quarter of an hour, a model had four fifths or more of the people that its replicas carry. With more people, their

@@ -27,6 +27,7 @@ mod caches;
 mod capacity;
 mod certificates;
 mod clocks;
+mod contexts;
 mod coordinators;
 mod deployments;
 mod gpus;
@@ -70,6 +71,7 @@ pub fn find_problems(inputs: &ProblemInputs<'_>, history: &FleetHistory) -> Vec<
         caches::problems(inputs),
         capacity::problems(inputs),
         settings::problems(inputs),
+        contexts::problems(inputs),
     ]
     .concat();
 

@@ -66,8 +66,10 @@ impl Division<'_> {
         let Self { deployment, limits, new: Version { health: new, .. }, old, .. } = self;
         let size = deployment.spec.replicas;
 
-        // Replicas that the new version has displaced are not started again.
-        let remaining = old.placed.max(limits.protected(new.ready));
+        // Replicas that the new version has displaced are not started again. Nor is one kept that this round's plan removes, or the plan
+        // and this step would undo each other for ever.
+        let wanted: u32 = self.others.iter().map(|other| other.replicas).sum();
+        let remaining = old.placed.min(wanted).max(limits.protected(new.ready));
         let beside_canary = remaining.max(limits.needed(new.placed)).min(limits.needed(0));
         match phase {
             _ if size == 0 => (0, 0),

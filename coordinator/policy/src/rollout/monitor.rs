@@ -11,6 +11,7 @@ use super::health::{RequestHistory, VersionHealth};
 use super::prefill;
 use super::regression::Comparison;
 use super::step::{RolloutInputs, bounded, next_step};
+use crate::measurement::Measurements;
 use crate::placement::{PlacementInputs, PlacementPlan, ShortfallReason};
 use crate::state::{ClusterState, Command, Deployment, ModelKey, Move, RolloutPhase, StartStatus};
 
@@ -48,6 +49,10 @@ impl RolloutMonitor {
         let adapters =
             AdapterLoads::observe(state, |node| reports(node).filter(|_| observed.live.contains(&node)));
         steps.extend(adapters.records());
+
+        let shards =
+            observed.live.iter().filter_map(|node| reports(*node)).flat_map(|report| &report.replicas);
+        steps.extend(Measurements::new(state, shards).records());
 
         for (name, deployment) in state.deployments() {
             let changed = deployment.changed;

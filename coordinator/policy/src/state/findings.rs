@@ -1,4 +1,4 @@
-//! The leader's findings about a deployment's versions: the results of their quick checks, a regression, and crashes.
+//! The leader's findings about a deployment's versions: the results of their quick checks, a regression, crashes, and measurements.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -62,6 +62,28 @@ pub struct RolloutFindings {
     /// The crashes of the current version during its rollout.
     #[serde(default, skip_serializing_if = "RolloutCrashes::is_empty")]
     pub crashes: RolloutCrashes,
+    /// The last measurements of the current and the previous version.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    measurements: BTreeMap<String, Measurement>,
+}
+
+/// The room that the engines of a version have found in their GPUs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measurement {
+    /// The longest sequence in tokens.
+    pub context: u32,
+    /// The tokens that the GPUs' cache of one replica holds, if the engine reports them.
+    pub kv_tokens: Option<u64>,
+}
+
+impl Measurement {
+    /// Returns the smaller of each figure.
+    pub(crate) fn min(self, other: Self) -> Self {
+        Self {
+            context: self.context.min(other.context),
+            kv_tokens: self.kv_tokens.into_iter().chain(other.kv_tokens).min(),
+        }
+    }
 }
 
 /// One result of the leader's observations.
@@ -78,6 +100,8 @@ pub enum Finding {
     },
     /// The version is worse than the previous one, and is not rolled back for it.
     Regression(String),
+    /// The ready engines of the version have this much room.
+    Measurement(Measurement),
     /// An engine of the version has crashed before its rollout was complete.
     Crash {
         /// The crash.
@@ -110,7 +134,10 @@ impl DueCheck {
 
 impl RolloutFindings {
     pub(super) fn is_empty(&self) -> bool {
-        self.checks.is_empty() && self.regression.is_none() && self.crashes.is_empty()
+        self.checks.is_empty()
+            && self.regression.is_none()
+            && self.crashes.is_empty()
+            && self.measurements.is_empty()
     }
 
     fn of(&self, version: &str, check: QuickCheck) -> CheckRecord {
@@ -120,15 +147,24 @@ impl RolloutFindings {
     /// Returns the findings for a rollout to a version, which an earlier attempt must not judge.
     pub(super) fn before_rollout_to(mut self, version: &str) -> Self {
         self.checks.remove(version);
+        self.measurements.remove(version);
         Self { regression: None, crashes: RolloutCrashes::default(), ..self }
     }
 }
 
 impl Deployment {
-    /// Forgets the checks of versions that no rollback leads to.
+    /// Forgets the checks and the measurements of versions that no rollback leads to.
     pub(super) fn prune_findings(&mut self) {
         let previous = self.previous.as_ref().map(|previous| &previous.version);
-        self.findings.checks.retain(|version, _| *version == self.version || Some(version) == previous);
+        let is_kept = |version: &String| *version == self.version || Some(version) == previous;
+
+        self.findings.checks.retain(|version, _| is_kept(version));
+        self.findings.measurements.retain(|version, _| is_kept(version));
+    }
+
+    /// Returns whether a version is the current one, or that of a rollback.
+    fn leads_to(&self, version: &str) -> bool {
+        self.version == version || self.previous.as_ref().is_some_and(|previous| previous.version == version)
     }
 
     /// Returns the checks that the previous version has passed, with the records of the current one.
@@ -166,6 +202,17 @@ impl Deployment {
 }
 
 impl ClusterState {
+    /// Returns the last recorded measurement of a version.
+    pub fn measurement(&self, key: &ModelKey) -> Option<Measurement> {
+        self.deployments.get(&key.id)?.findings.measurements.get(&key.version).copied()
+    }
+
+    /// Returns whether the measurement of a version can be recorded. One that was added without a deployment has no place for it.
+    pub(crate) fn keeps_measurement(&self, key: &ModelKey) -> bool {
+        self.checks_engines()
+            && self.deployments.get(&key.id).is_some_and(|deployment| deployment.leads_to(&key.version))
+    }
+
     /// Returns the checks that are to run next.
     pub fn due_checks(&self) -> impl Iterator<Item = DueCheck> {
         self.deployments.keys().flat_map(|name| self.due_checks_of(name))
@@ -207,7 +254,10 @@ impl ClusterState {
             Finding::Crash { id, description } if next.version == version && next.is_unproven() => {
                 next.findings.crashes.record(id, description);
             }
-            Finding::Regression(_) | Finding::Crash { .. } => return Err(stale()),
+            Finding::Measurement(measurement) if next.leads_to(version) => {
+                next.findings.measurements.insert(version.to_owned(), measurement);
+            }
+            Finding::Regression(_) | Finding::Crash { .. } | Finding::Measurement(_) => return Err(stale()),
             Finding::Check { check, attempt, failure } => {
                 let is_due = |(of, open, record): (&str, QuickCheck, CheckRecord)| {
                     (of, open, record.attempts) == (version, check, attempt)

@@ -70,7 +70,9 @@ impl Command {
                 RELEASE_0_1_6
             }
             Self::SetRestarts { .. } | Self::RecordVerdict { .. } => RELEASE_0_1_6,
-            Self::RecordFinding { finding: Finding::Crash { .. }, .. } => RELEASE_0_1_6,
+            Self::RecordFinding { finding: Finding::Crash { .. } | Finding::Measurement(_), .. } => {
+                RELEASE_0_1_6
+            }
             Self::Decision { command, .. } => command.level().max(RELEASE_0_1_6),
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }

@@ -77,7 +77,7 @@ pub use deployment::{
     TargetVersion,
 };
 pub use events::{ClusterEvent, HandoverRecord, MAX_EVENTS};
-pub use findings::{CHECK_ATTEMPTS, DueCheck, Finding, QuickCheck, RolloutFindings};
+pub use findings::{CHECK_ATTEMPTS, DueCheck, Finding, Measurement, QuickCheck, RolloutFindings};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 use kv_cache::KvCacheRecords;

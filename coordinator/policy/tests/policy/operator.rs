@@ -581,7 +581,9 @@ fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deploym
             id.as_str(),
         )?;
 
-        ensure(now.version != "dies", "a version that has crashed is promoted", id.as_str())?;
+        // Only a model that is stopped in the second before its first crash may have that version promoted.
+        let has_crashed = now.findings.crashes.count > 0 || (now.version == "dies" && now.spec.replicas > 0);
+        ensure(!has_crashed, "a version that has crashed is promoted", id.as_str())?;
 
         let has_evidence = !has_requests || asked.has_answered.contains(&now.version);
         ensure(has_evidence, "a version that answers nothing is promoted", id.as_str())?;
@@ -596,7 +598,10 @@ fn check_traffic(fleet: &Fleet, id: &ModelId, asked: &mut Asked) -> Result<(), S
     let cap = |key: &ModelKey| asked.caps.get(&key.version).map_or(100.0, |cap| f64::from(*cap));
     let is_within = shares.iter().all(|(key, share)| *share <= cap(key) + 0.01);
     let lacks_stable = shares.iter().all(|(key, _)| key.version != asked.stable);
-    asked.is_canary_alone &= lacks_stable && !shares.is_empty();
+
+    // After the loss of a node, a group or a version with an image may have no other place, and cannot start before the canary.
+    asked.is_canary_alone &=
+        lacks_stable && (!shares.is_empty() || ["image", "pair"].contains(&asked.stable.as_str()));
 
     // Routing prefers a canary to an error.
     let is_fallback = asked.is_canary_alone
@@ -661,6 +666,43 @@ fn an_interrupted_canary_on_a_draining_node_does_not_outlast_the_stable_version(
         (Action::Drain(1, true), "x", 8),
         (Action::Load(1), "x", 1),
         (apply("split", Some(10)), "x", 2),
+    ];
+    assert_eq!(run(&steps), Ok(()));
+}
+
+#[test]
+fn a_paused_canary_does_not_displace_the_only_stable_replica_while_that_loads() {
+    let apply = |version, size, canary_percent| {
+        let strategy = RolloutStrategy { canary_percent, ..RolloutStrategy::default() };
+        Action::Apply { version: Some(version), size, strategy, priority: 0 }
+    };
+
+    let steps = [
+        (apply("b", None, None), "x", 4),
+        (apply("a", Some(Size::Between(0, 1)), Some(50)), "x", 24),
+        (Action::Load(1), "x", 3),
+        (Action::SetHealth(2, NodeHealth::Lost), "x", 1),
+        (Action::Scale(3), "x", 8),
+    ];
+    assert_eq!(run(&steps), Ok(()));
+}
+
+#[test]
+fn an_old_replica_that_is_placed_just_as_the_canary_gets_ready_does_not_come_and_go_for_ever() {
+    let apply = |version, size, canary_percent, max_unavailable| {
+        let strategy = RolloutStrategy { max_unavailable, canary_percent, ..RolloutStrategy::default() };
+        Action::Apply { version, size, strategy, priority: 0 }
+    };
+
+    let steps = [
+        (Action::Feed(2), "x", 1),
+        (apply(Some("b"), None, None, None), "x", 2),
+        (apply(Some("a"), None, Some(10), None), "x", 5),
+        (apply(None, Some(Size::Fixed(2)), None, None), "z", 1),
+        (apply(Some("split"), None, Some(50), Some(0)), "z", 1),
+        (apply(Some("crashes"), None, None, None), "y", 1),
+        (Action::Drain(1, true), "x", 1),
+        (apply(None, None, None, None), "x", 29),
     ];
     assert_eq!(run(&steps), Ok(()));
 }

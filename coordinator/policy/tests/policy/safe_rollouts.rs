@@ -51,6 +51,26 @@ fn no_replica_stops_while_a_node_pulls_the_image() {
 }
 
 #[test]
+fn a_new_model_waits_a_moment_for_all_verdicts_so_that_its_replicas_are_spread() {
+    let hosts_after_pull = |seconds| {
+        let mut fleet = Fleet::new(&[2, 2]);
+        fleet.pulls_image = [NodeId(2)].into();
+        fleet.deploy("m", settings("image", 2, 1));
+        fleet.run(seconds);
+
+        fleet.pulls_image.clear();
+        fleet.run(5);
+        let mut hosts: Vec<u64> =
+            fleet.state.replicas().values().map(|replica| replica.shards[0].node.0).collect();
+        hosts.sort_unstable();
+        hosts
+    };
+
+    assert_eq!(hosts_after_pull(2), [1, 2]);
+    assert_eq!(hosts_after_pull(10), [1, 1], "a slow node holds nothing up");
+}
+
+#[test]
 fn an_image_that_no_node_can_pull_stops_nothing() {
     let mut fleet = full_fleet(2);
     fleet.lacks_image = [NodeId(1), NodeId(2)].into();

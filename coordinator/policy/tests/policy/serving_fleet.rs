@@ -18,7 +18,7 @@ use helixflow_model::{
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
-use helixflow_policy::placement::{FailureLog, PlacementInputs, engine_obstacles, plan};
+use helixflow_policy::placement::{FailureLog, PlacementInputs, VerdictWait, engine_obstacles, plan};
 use helixflow_policy::power::{PoweredNode, supply_limits};
 use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{
@@ -172,6 +172,7 @@ pub(crate) struct Fleet {
     pub(crate) silent: BTreeSet<NodeId>,
     pub(crate) monitor: ScalingMonitor,
     rollouts: RolloutMonitor,
+    verdict_wait: VerdictWait,
     failures: FailureLog,
     /// Since when each lost node is lost.
     lost_at: BTreeMap<NodeId, Duration>,
@@ -216,7 +217,7 @@ impl Fleet {
     }
 
     pub(crate) fn elect(&mut self) {
-        (self.monitor, self.rollouts, self.failures) = Default::default();
+        (self.monitor, self.rollouts, self.failures, self.verdict_wait) = Default::default();
     }
 
     /// Runs for some seconds, and returns the placed replicas of each model.
@@ -542,6 +543,7 @@ impl Fleet {
         }
         .without_withdrawn(&self.state);
 
+        self.verdict_wait.hold(&self.state, &mut inputs, self.now);
         self.monitor.observe(&self.state, &mut inputs, reports.values(), self.now);
         let planned = plan(&self.state, &inputs);
         self.shortfalls = planned.shortfalls.iter().map(ToString::to_string).collect();

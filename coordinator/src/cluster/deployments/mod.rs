@@ -3,6 +3,7 @@
 mod cache_proposals;
 mod edit;
 mod edit_request;
+mod estimates;
 mod resolve;
 mod setup;
 mod sources;

@@ -11,7 +11,6 @@ use helixflow_model::{
 use helixflow_policy::deployment_setup::{
     change_to, check_kind, check_names, engine_check, name_version, version_of, version_with_files,
 };
-use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
     ClusterState, Command, CommandOutcome, CommandRefusal, DeploymentChange, MAX_MODELS, ModelKey,
     TargetVersion, replicas_after_change,
@@ -20,9 +19,10 @@ use helixflow_policy::validation::{self, Problem, problems};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::{deployment_from_wire, deployment_to_wire};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
-use helixflow_proto::v1::{self, AppliedDeployment, ApplyDeploymentsRequest, LocalModel};
+use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, LocalModel};
 use tonic::Status;
 
+use super::estimates::add_estimates;
 use super::setup::Findings;
 use crate::cluster::refusal_status;
 use crate::models;
@@ -155,7 +155,7 @@ impl Resolver<'_> {
         }
 
         for change in applied.iter_mut().filter(|_| dry_run) {
-            change.estimates = estimates(&draft, change).unwrap_or_default();
+            add_estimates(&draft, change);
         }
 
         applied.sort_by(|left, right| left.name.cmp(&right.name));
@@ -372,29 +372,6 @@ fn preview(
     remove: BTreeSet<ModelId>,
 ) {
     draft.apply(draft.epoch().0.saturating_add(1), Command::ApplyDeployments { changes, remove });
-}
-
-/// Returns the memory of a replica of the version that a request leads to.
-fn estimates(draft: &ClusterState, applied: &AppliedDeployment) -> Option<Vec<v1::MemoryEstimate>> {
-    let key =
-        ModelKey { id: ModelId::new(applied.name.as_str()).ok()?, version: applied.version_after.clone() };
-    let to_wire = |estimate: MemoryEstimate| v1::MemoryEstimate {
-        gpu: estimate.gpu,
-        gpus: estimate.gpus,
-        context: estimate.context,
-        weight_bytes: estimate.weights.0,
-        kv_bytes: estimate.kv_cache.0,
-        kv_tokens: estimate.kv_tokens,
-        conversations: estimate.conversations,
-        conversation_tokens: estimate.conversation_tokens,
-    };
-
-    Some(
-        memory_estimates(draft, draft.models().get(&key)?, draft.version_settings(&key))
-            .into_iter()
-            .map(to_wire)
-            .collect(),
-    )
 }
 
 fn before(state: &ClusterState, name: &ModelId) -> AppliedDeployment {

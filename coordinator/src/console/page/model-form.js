@@ -22,6 +22,7 @@ import { command, problems, table, whole } from "./widgets.js";
  * @property {number} context
  * @property {number} conversations
  * @property {number} conversation_tokens
+ * @property {boolean} is_measured
  *
  * @typedef {object} EditResult
  * @property {string} [pulling] Present, and alone, while a node pulls the image.
@@ -134,6 +135,7 @@ function estimateTable(estimates) {
     ["KV cache", (estimate) => gib(estimate.kv_bytes), "number"],
     ["Context", (estimate) => whole(estimate.context), "number"],
     ["Conversations", (estimate) => `${estimate.conversations} × ${whole(estimate.conversation_tokens)} tokens`, "number"],
+    ["Source", (estimate) => (estimate.is_measured ? "measured" : "estimate")],
   ];
   return table(columns, estimates, "");
 }

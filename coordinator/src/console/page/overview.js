@@ -254,7 +254,7 @@ function model(status, served) {
   const facts = [
     `version ${served.version}`,
     `${plural(served.replicas_wanted, "replica")} wanted`,
-    `context ${served.context}`,
+    `context ${served.context}${served.context_is_estimate ? " (estimate)" : ""}`,
     share < 100 && `${share} % of the requests`,
     served.regions.length > 0 && `only in ${served.regions.join(", ")}`,
   ];

@@ -36,7 +36,10 @@ pub(crate) fn check(
     gpus: Option<GpuRequest>,
 ) -> Result<(), ArgumentRefusal> {
     let arguments = &launch.engine_args;
-    let unlisted = launch.flags().find(|flag| engine.flags_for_deployments().all(|allowed| allowed != *flag));
+    let is_listed = |flag: &str| {
+        engine.flags_for_deployments().any(|allowed| allowed == flag) || dotted_key(engine, flag).is_some()
+    };
+    let unlisted = launch.flags().find(|flag| !is_listed(flag));
 
     // Python's argparse and other parsers can read further arguments from `@FILE`.
     let from_file = || arguments.iter().map(String::as_str).find(|argument| argument.starts_with('@'));
@@ -54,14 +57,33 @@ pub(crate) fn check(
     arguments.iter().enumerate().try_for_each(|(index, argument)| {
         let next = arguments.get(index + 1).map_or("", String::as_str);
         let (flag, value) = argument.split_once('=').unwrap_or((argument, next));
-        let Some(allowed) = engine.allowed_json_flags.get(flag) else { return Ok(()) };
-
-        let object =
-            serde_json::from_str(value).map_err(|_| ArgumentRefusal::NotAnObject(flag.to_owned()))?;
-        refused_key(&object, "", allowed).map_or(Ok(()), |key| {
-            Err(ArgumentRefusal::Key { flag: flag.to_owned(), key, allowed: allowed.join(", ") })
-        })
+        check_json(engine, flag, value)
     })
+}
+
+/// Splits a flag that sets one key of an allowed JSON flag, such as `--attention-config.backend`.
+fn dotted_key<'a>(engine: &EngineConfig, flag: &'a str) -> Option<(&'a str, &'a str)> {
+    flag.split_once('.').filter(|(json_flag, _)| engine.allowed_json_flags.contains_key(*json_flag))
+}
+
+/// Checks the keys and the values that an argument gives to a JSON flag, in either form.
+fn check_json(engine: &EngineConfig, flag: &str, value: &str) -> Result<(), ArgumentRefusal> {
+    let dotted = dotted_key(engine, flag);
+    let flag = dotted.map_or(flag, |(json_flag, _)| json_flag);
+    let Some(allowed) = engine.allowed_json_flags.get(flag) else { return Ok(()) };
+
+    let object = match dotted {
+        // vLLM reads the value as JSON if it can, and otherwise as a text.
+        Some((_, key)) => {
+            Map::from_iter([(key.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into()))])
+        }
+        None => serde_json::from_str(value).map_err(|_| ArgumentRefusal::NotAnObject(flag.to_owned()))?,
+    };
+
+    match refused_key(&object, "", allowed) {
+        Some(key) => Err(ArgumentRefusal::Key { flag: flag.to_owned(), key, allowed: allowed.join(", ") }),
+        None => Ok(()),
+    }
 }
 
 /// Refuses every variable but the allowed ones, and a value that could name a file or a Python module.
@@ -147,6 +169,7 @@ mod tests {
                     "--disable-flashinfer-autotune",
                 ],
             ),
+            ("vllm", &["--attention-config.indexer_kv_dtype=fp8", "--limit-mm-per-prompt.image.count", "2"]),
             (
                 "sglang",
                 &["--speculative-algorithm", "EAGLE", "--enable-hierarchical-cache", "--hicache-ratio=2"],
@@ -170,7 +193,11 @@ mod tests {
                 &["--compilation-config={}", "--compilation-config", r#"{"inductor_passes": {}}"#],
                 "inductor_passes",
             ),
-            (&["--speculative-config.model=/tmp/draft"], "does not allow the argument"),
+            (&["--speculative-config.model=/tmp/draft"], r#"not allow "model""#),
+            (&["--speculative-config.method", "my.module.Class"], r#"not allow "method""#),
+            (&[r#"--speculative-config.method={"model": 1}"#], r#"not allow "method.model""#),
+            (&["--compilation-config.custom_ops+=a"], r#"not allow "custom_ops+""#),
+            (&["--dtype.model=half"], "does not allow the argument"),
             (&["--speculative-config", "/tmp/file.json"], "needs a JSON object"),
             (&["--speculative-config"], "needs a JSON object"),
         ] {

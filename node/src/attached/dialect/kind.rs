@@ -52,6 +52,8 @@ pub(crate) struct EngineKind {
     pub(crate) offloads_to_shared_memory: bool,
     /// The first release whose engines are known to pull from each other's host tiers.
     pub(crate) pulls_since: Option<EngineVersion>,
+    /// The first release that is known to fit the context to its memory if it is told `auto`.
+    pub(crate) fits_context_since: Option<EngineVersion>,
 }
 
 /// The ways in which an engine turns a model's hidden states into an embedding, by their names in sentence-transformers.
@@ -75,6 +77,4 @@ pub(crate) struct EngineReserve {
     pub(crate) tiers: Vec<ReserveTier>,
     /// The bytes on each GPU, by the number of GPUs.
     pub(crate) by_gpus: fn(u64) -> u64,
-    /// Whether the engine sizes its cache by the free memory that it measures.
-    pub(crate) is_measured: bool,
 }

@@ -55,19 +55,15 @@ pub(super) const KIND: EngineKind = EngineKind {
     offload_arguments: offload::sglang_arguments,
     offloads_to_shared_memory: false,
     pulls_since: None,
+    fits_context_since: None,
 };
 
 fn reserve(fraction: Option<f64>) -> EngineReserve {
     let tier =
         |(from, mib)| ReserveTier { from: Bytes(from * GIB), reserve: Bytes(mib * MIB), in_flight_tokens: 0 };
     match fraction {
-        Some(usable) => EngineReserve { usable, tiers: Vec::new(), by_gpus: |_| 0, is_measured: false },
-        None => EngineReserve {
-            usable: 1.0,
-            tiers: TIERS.map(tier).into(),
-            by_gpus: |gpus| gpus * RESERVE,
-            is_measured: false,
-        },
+        Some(usable) => EngineReserve { usable, tiers: Vec::new(), by_gpus: |_| 0 },
+        None => EngineReserve { usable: 1.0, tiers: TIERS.map(tier).into(), by_gpus: |gpus| gpus * RESERVE },
     }
 }
 

@@ -62,6 +62,7 @@ pub(super) const KIND: EngineKind = EngineKind {
     offload_arguments: offload::vllm_arguments,
     offloads_to_shared_memory: true,
     pulls_since: Some(EngineVersion([0, 32, 0])),
+    fits_context_since: Some(EngineVersion([0, 28, 0])),
 };
 
 fn reserve(flags: &EngineFlags<'_>, fraction: Option<f64>, version: Option<EngineVersion>) -> EngineReserve {
@@ -74,12 +75,7 @@ fn reserve(flags: &EngineFlags<'_>, fraction: Option<f64>, version: Option<Engin
     };
 
     let usable = fraction.unwrap_or(if is_measured { 1.0 } else { FRACTION });
-    EngineReserve {
-        usable,
-        tiers: TIERS.map(tier).into(),
-        by_gpus: |gpus| gpus.min(2) * RESERVE,
-        is_measured,
-    }
+    EngineReserve { usable, tiers: TIERS.map(tier).into(), by_gpus: |gpus| gpus.min(2) * RESERVE }
 }
 
 /// A vLLM that can sleep gets a memory limit. Without one it would need all free memory again when it wakes beside other sleepers.

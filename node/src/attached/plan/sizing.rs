@@ -29,8 +29,7 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
     // With sleep or a KV connector, an engine has a fraction too.
     let version =
         config.version.filter(|_| config.needs_gpu() && !spec.launch.sleep && spec.launch.prefill.is_none());
-    let EngineReserve { usable, tiers, by_gpus: reserve, is_measured } =
-        config.kind().reserve?(&flags, fraction, version);
+    let EngineReserve { usable, tiers, by_gpus: reserve } = config.kind().reserve?(&flags, fraction, version);
     let weights = weights(spec, layout, &flags);
 
     let offloaded = flags.number(&["--cpu-offload-gb"]).unwrap_or(0.0) * GIB as f64;
@@ -56,13 +55,16 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
             }
         };
 
+    // The estimate may be too high, and an engine that is given it exits after it has loaded the weights.
+    let can_fit_context = config.kind().fits_context_since.is_some_and(|since| config.version >= Some(since));
+
     let splits: Vec<TensorSplit> = layout.splits.iter().filter(is_possible).map(split).collect();
     (!splits.is_empty()).then(|| GpuSizing {
         splits,
         usable: Permille::clamped((usable * 1000.0).round() as u32),
         tiers,
         sequences: config.sequences_for(spec),
-        fits_context: is_measured && flags.value(&[MAX_MODEL_LEN]) == Some("{context}"),
+        fits_context: can_fit_context && flags.value(&[MAX_MODEL_LEN]) == Some("{context}"),
         ..GpuSizing::default()
     })
 }

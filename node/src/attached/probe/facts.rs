@@ -116,6 +116,15 @@ impl EngineFacts {
         )
     }
 
+    /// Returns the parser that is named after a family: the longest one with which its `model_type` begins, as `step5` for `step5_vl`.
+    pub(crate) fn likely_parser(&self, flag: &str, model_type: &str) -> Option<&str> {
+        let letters = |name: &str| name.replace(['_', '-'], "");
+        let family = letters(model_type);
+
+        let parsers = self.flags.get(flag)?.iter().filter(|parser| family.starts_with(&letters(parser)));
+        parsers.max_by_key(|parser| parser.len()).map(String::as_str)
+    }
+
     /// Python's parser also accepts the beginning of a flag, if no other flag has it. A removed flag counts as another one.
     fn values_of(&self, flag: &str) -> Option<&Vec<String>> {
         let mut longer =
@@ -173,6 +182,16 @@ impl EngineFacts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_parser_is_suggested_by_the_name_of_its_family() {
+        let parsers = ["glm4", "glm47", "hermes"].map(str::to_owned).into();
+        let facts =
+            EngineFacts { flags: [("--tool-call-parser".to_owned(), parsers)].into(), ..Default::default() };
+
+        assert_eq!(facts.likely_parser("--tool-call-parser", "glm_47_moe"), Some("glm47"));
+        assert_eq!(facts.likely_parser("--tool-call-parser", "harbour"), None);
+    }
 
     #[test]
     fn a_command_line_is_read_as_the_engine_reads_it() {

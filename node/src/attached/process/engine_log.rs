@@ -7,6 +7,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 
 use crate::attached::config::redaction::Redactor;
+use crate::attached::error::CONTEXT_TOO_LONG;
 
 /// How much of the log's end is searched: the tracebacks of dozens of workers.
 const SEARCHED_BYTES: u64 = 1 << 20;
@@ -110,7 +111,10 @@ impl EngineLog {
 
         let lower = error.to_lowercase();
         let advice = ADVICE.iter().find(|(phrases, _)| phrases.iter().any(|phrase| lower.contains(phrase)));
-        let advice = advice.map(|(_, advice)| format!("{advice}; ")).unwrap_or_default();
+        let advice = match context_limit(error).filter(|_| !has_served) {
+            Some(tokens) => format!("a context of {tokens} tokens fits: {CONTEXT_TOO_LONG}; "),
+            None => advice.map(|(_, advice)| format!("{advice}; ")).unwrap_or_default(),
+        };
         if has_served {
             let kind = error.split_once(": ").map(|(kind, _)| kind).filter(|kind| !kind.contains(' '));
             let kind: String = kind.unwrap_or("unknown").chars().take(SHOWN_CHARACTERS).collect();
@@ -145,6 +149,12 @@ impl EngineLog {
 pub(crate) fn sequence_limit(explanation: &str) -> Option<u32> {
     let (_, rest) = explanation.split_once("lower max_num_seqs to at most ")?;
     rest.split(' ').next()?.parse().ok().filter(|limit| *limit > 0)
+}
+
+/// Returns the longest context that vLLM has room for, if it has ended because the one that it was given does not fit.
+fn context_limit(explanation: &str) -> Option<u32> {
+    let (_, rest) = explanation.split_once("the estimated maximum model length is ")?;
+    rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// Returns the error in a line, without the prefix of the logger.
@@ -221,6 +231,15 @@ mod tests {
             assert!(explanation.starts_with(advice), "{explanation}");
             assert!(explanation.ends_with(&format!(" is: {cause}")), "{explanation}");
         }
+    }
+
+    #[test]
+    fn a_context_that_does_not_fit_is_answered_with_the_one_that_does() {
+        let explanation = after_vllm(
+            "ValueError: the max seq len (200000) is too long; the estimated maximum model length is 80000. Try",
+        );
+
+        assert!(explanation.starts_with("a context of 80000 tokens fits"), "{explanation}");
     }
 
     #[test]

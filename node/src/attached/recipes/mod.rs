@@ -20,25 +20,34 @@ macro_rules! shipped {
 
 /// The name and the file of each recipe that this binary ships.
 pub const SHIPPED_RECIPES: &[(&str, &str)] = shipped![
+    "beam",
     "deepseek-v32",
     "deepseek-v4",
     "deepseek-v41",
+    "ergo",
+    "flint",
     "glm-5",
     "glm-5-flash",
     "granite-4",
     "hy-4",
+    "inkling",
     "kimi-k2",
     "kimi-k25",
     "kimi-k3",
     "lfm-2",
+    "ling-3",
     "llama-4",
     "mimo-v2",
+    "minicpm-5",
     "minimax-m2",
     "minimax-m3",
     "mistral",
+    "muse-spark",
     "olmo-3",
     "qwen-3.5",
     "qwen-4",
+    "step-5",
+    "zaya",
 ];
 
 /// Returns the shipped recipes by their names.

@@ -78,7 +78,7 @@ async fn fitted_context(spec: &ModelSpec, calls: &Calls) -> Option<u64> {
     spec.sizing.as_ref().filter(|sizing| sizing.fits_context)?;
     let tokens = calls.client.ask("/v1/models").await?["data"][0]["max_model_len"].as_u64()?;
     if tokens < spec.context.into() {
-        tracing::warn!(model = %spec.id, tokens, estimated = spec.context, "the engine has memory for a shorter context than estimated: set `context` to tell clients");
+        tracing::info!(model = %spec.id, tokens, estimated = spec.context, "the engine has memory for a shorter context than estimated");
     }
     Some(tokens)
 }

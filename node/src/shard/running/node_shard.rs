@@ -112,6 +112,11 @@ impl RunningShard for NodeShard {
         self.member().is_some_and(|member| member.lacks_disk_tier)
     }
 
+    fn measured_context(&self) -> Option<u32> {
+        let Self::Engine(shard) = self else { return None };
+        shard.attached.as_ref().and_then(|_| shard.context().try_into().ok())
+    }
+
     fn engine_version(&self) -> Option<String> {
         self.member()?.engine_version.map(|version| version.to_string())
     }

@@ -60,6 +60,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         changed_settings: Vec::new(),
         lacks_disk_tier: false,
         engine_version: String::new(),
+        context: None,
         decode: Some(helixflow_proto::v1::DecodeSample {
             sequences: 16,
             context_tokens: 1_500_000,

@@ -174,11 +174,10 @@ impl Replicas<'_> {
             let is_own = |estimate: &&&MemoryEstimate| {
                 estimate.gpu.is_empty() || node.gpus.iter().any(|gpu| gpu.name == estimate.gpu)
             };
-            Some((
-                u64::from(replica.kv_pages_total) * PAGE_TOKENS,
-                estimates.iter().find(is_own)?.kv_tokens.max(1),
-                node.id,
-            ))
+
+            let own = estimates.iter().find(is_own)?;
+            let estimated = if own.is_measured { own.estimated_kv_tokens } else { own.kv_tokens };
+            Some((u64::from(replica.kv_pages_total) * PAGE_TOKENS, estimated.max(1), node.id))
         });
 
         let worst = compared.min_by_key(|(real, estimate, _)| real * 1000 / estimate);

@@ -24,6 +24,9 @@ pub(super) struct ModelObject {
     owned_by: &'static str,
     /// The context length in tokens, as vLLM names it.
     max_model_len: Option<u32>,
+    /// Present and true while that length may turn out shorter, because no replica has run yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context_is_estimate: Option<bool>,
     /// As the model's files name it.
     architecture: Option<String>,
     /// `generate`, `embed` or `rerank`.
@@ -87,6 +90,7 @@ impl From<CatalogEntry> for ModelObject {
             created: 0,
             owned_by: "helixflow",
             max_model_len: entry.context,
+            context_is_estimate: entry.context_is_estimate.then_some(true),
             architecture: entry.architecture,
             task: entry.task,
             aliases: entry.aliases,

@@ -56,8 +56,14 @@ pub(super) fn notes(
         .unwrap_or_default();
 
     let nobody = |what: &str, result: &str, key: &str| {
+        let family = spec.architecture.as_str();
+        let likely =
+            site.facts.and_then(|facts| facts.likely_parser(&format!("--{}", key.replace('_', "-")), family));
+        let suggestion =
+            likely.map(|parser| format!(", probably the engine's {parser:?}")).unwrap_or_default();
+
         let next =
-            format!("add a recipe with the {key} for {}; docs/serve/recipes.md shows how", spec.architecture);
+            format!("add a recipe with the {key} for {family}{suggestion}; docs/serve/recipes.md shows how");
         format!(
             "warning: nobody can parse its {what}{cause}, so {result}: {}",
             if cause.is_empty() { &next } else { "correct that first" }

@@ -168,7 +168,7 @@ fn tables_in_host_memory_leave_the_gpus_and_must_fit_the_machine() {
 }
 
 #[test]
-fn a_vllm_that_measures_its_memory_gets_more_of_it_and_fits_the_context_itself() {
+fn a_vllm_that_measures_its_memory_gets_more_of_it_and_every_one_fits_the_context_itself() {
     let sized = |version, sleep| {
         let mut case = Case { answer: Ok(EngineFacts::fixture(version)), ..Case::own() };
         case.spec.launch.sleep = sleep;
@@ -180,10 +180,10 @@ fn a_vllm_that_measures_its_memory_gets_more_of_it_and_fits_the_context_itself()
         (budget.0 / GIB, EngineFlags::new(&command).value(&["--max-model-len"]).unwrap().to_owned())
     };
 
-    let fixed = (126, "4096".to_owned());
+    let with_fraction = (126, "auto".to_owned());
     assert_eq!(
         [sized("0.33.0", false), sized("0.36.0", true), sized("0.34.0", false)],
-        [fixed.clone(), fixed, (134, "auto".to_owned())]
+        [with_fraction.clone(), with_fraction, (134, "auto".to_owned())]
     );
 }
 

@@ -11,11 +11,17 @@ use crate::attached::dialect::offload::Offload;
 use crate::attached::process::user::EngineUser;
 
 /// The options of every container. The engine listens on the machine's loopback address, and the node keeps its log.
-const OPTIONS: [&str; 7] = [
+const OPTIONS: [&str; 10] = [
     "run",
     "--rm",
     "--network=host",
     "--cap-drop=ALL",
+    // Without it, vLLM cannot read its memory policy, and binds no worker to the socket of its GPU.
+    "--cap-add=SYS_NICE",
+    // SELinux would deny the GPUs and the mounts, which have no label for containers.
+    "--security-opt=label=disable",
+    // Podman's default of 2,048 also counts the threads of eight workers that compile kernels.
+    "--pids-limit=-1",
     "--security-opt=no-new-privileges",
     "--log-driver=none",
     "--stop-timeout=0",
@@ -210,7 +216,11 @@ mod tests {
             ("/usr/bin/podman", "--device=nvidia.com/gpu=GPU-a --device=nvidia.com/gpu=GPU-b "),
         ] {
             let (command, _) = command(runtime, false);
-            assert!(!command.contains("--pid"), "{command}");
+            assert!(!command.contains("--pid="), "{command}");
+            assert!(
+                command.contains("--cap-add=SYS_NICE --security-opt=label=disable --pids-limit=-1"),
+                "{command}"
+            );
             assert!(
                 command.contains(gpus) && command.contains(r#"source=/c:d,"target=/a,b",readonly "#),
                 "{command}"
