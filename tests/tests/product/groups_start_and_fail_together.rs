@@ -10,10 +10,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use helixflow_tests::cluster::{TestCluster, is_alive, write_tiny_model};
+use helixflow_tests::cluster::{ClusterProcess, TestCluster, is_alive, write_tiny_model};
 use helixflow_tests::program::{check_refusal, run, stderr_of, stdout_of};
 use helixflow_tests::sse::EventStream;
-use helixflow_tests::{python, scrape, workspace_root};
+use helixflow_tests::{http, python, scrape, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -304,6 +304,16 @@ fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Re
     Ok(())
 }
 
+/// Whether the successor of a killed node runs, and has its replicas back.
+fn has_rejoined(cluster: &TestCluster, killed: &ClusterProcess) -> bool {
+    let successor = cluster.process(&killed.id).ok().filter(|process| process.pid != killed.pid);
+    let Some(address) = successor.and_then(|process| process.http) else {
+        return false;
+    };
+
+    http::get(&address, "/readyz/rejoined").is_ok_and(|(status, _)| status == 200)
+}
+
 #[test]
 fn a_group_outlives_the_restarts_of_its_nodes_awake_and_asleep() -> Result<()> {
     let groups = Groups::start(2, json!({}))?;
@@ -327,6 +337,9 @@ fn a_group_outlives_the_restarts_of_its_nodes_awake_and_asleep() -> Result<()> {
 
         let (_, last) = stream.completion(|_| Ok(()))?;
         assert_eq!(last["choices"][0]["finish_reason"], "length", "{victims:?}");
+
+        // The status alone may still show the last report of a killed process.
+        cluster.wait_for("their return", |_| killed.iter().all(|node| has_rejoined(cluster, node)))?;
         groups.wait_for("the same generation", |ready| ready == before)?;
     }
 

@@ -24,7 +24,7 @@ pub(super) fn add_estimates(draft: &ClusterState, applied: &mut AppliedDeploymen
 
     // The engine's own needs come out of the cache, so an error of some gigabytes is a large part of a small one.
     let is_rough = |estimate: &v1::MemoryEstimate| {
-        !estimate.is_measured && (1..estimate.weight_bytes / 2).contains(&estimate.kv_bytes)
+        !estimate.is_measured && (1..estimate.weight_bytes / 5 * 3).contains(&estimate.kv_bytes)
     };
     if spec.sizing.is_some() && applied.estimates.iter().any(is_rough) {
         applied.notes.push(ROUGH_ESTIMATE.to_owned());
