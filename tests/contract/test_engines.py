@@ -155,7 +155,9 @@ def test_logprobs_name_their_tokens_and_precede_the_temperature(engine: Engine) 
     assert [name.startswith("token_id:") for name in greedy] == [engine.dialect != "sglang"] * 3
     assert alternatives(engine, 0.5) == pytest.approx(greedy, abs=0.01)
     if engine.dialect != "llama-server":
-        scores = engine.complete(SHORT, 1, echo=True, logprobs=1).choices[0]["logprobs"]["token_logprobs"]
+        # With token ids, vLLM 0.36 would score only the generated token.
+        answer = engine.complete(SHORT, 1, echo=True, logprobs=1, return_token_ids=engine.dialect == "sglang")
+        scores = answer.choices[0]["logprobs"]["token_logprobs"]
         assert [score is None for score in scores[:3]] == [True, False, False]
 
 

@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-recipes product-tools
+        verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -195,10 +195,18 @@ verify-answer-cache: ## Measure recall, memory and lookup time of the semantic c
 verify-idle: product-tools release ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
+ON_VLLM := vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_fits vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: \
+           vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does::
+
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: product-tools $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas, cache tiers and handovers with the real vLLM on the CPU, of which six gigabytes are installed
 	$(call CONTRACT,vllm)
-	$(PRODUCT_TESTS) -- vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_fits vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+	$(PRODUCT_TESTS) -- $(ON_VLLM) --ignored --nocapture --test-threads 1
+
+verify-vllm-newest: export HELIXFLOW_TEST_VLLM := $(VLLM_NEWEST)/bin/python
+verify-vllm-newest: product-tools $(DEPLOYMENT)/installed $(VLLM_NEWEST)/runs-on-cpu ## Do the same with the newest vLLM, after compiling its kernels for the CPU
+	$(call CONTRACT,vllm)
+	$(PRODUCT_TESTS) -- $(ON_VLLM) --ignored --nocapture --test-threads 1
 
 verify-replica-checks: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-replica-checks: product-tools $(VLLM)/installed ## Damage the weights of a real vLLM on the CPU, and keep two sound ones under a hostile load for half an hour; ARGS selects a test
@@ -216,8 +224,8 @@ verify-sglang: product-tools $(DEPLOYMENT)/installed $(SGLANG)/shimmed ## Serve 
 # A chat with a continued stream, a tool loop, KV events, and the refusals.
 ON_EACH_VLLM := vllm_serves_a_repository vllm_renders_chats_itself vllm_completes_tool_loops vllm_has_the_cached_tokens vllm_is_asked_before_a_download::
 
-verify-recipes: $(DEPLOYMENT)/installed ## List the families, parsers and required flags of the newest vLLM's recipes that ours lack
-	$(DEPLOYMENT)/bin/python -B tests/scripts/compare_recipes.py $(VLLM_NEWEST_VERSION) $(TOOLS)/vllm-source
+verify-recipes: $(DEPLOYMENT)/installed $(VLLM_SOURCE) ## List the families, parsers and required flags of the newest vLLM's recipes that ours lack
+	$(DEPLOYMENT)/bin/python -B tests/scripts/compare_recipes.py $(VLLM_SOURCE)
 
 verify-vllm-versions: export HELIXFLOW_TEST_VLLM_NEWEST := $(VLLM_NEWEST)/bin/python
 verify-vllm-versions: product-tools $(VLLM)/installed $(VLLM_OLDEST)/installed $(VLLM_NEWEST)/installed ## Serve with the oldest supported vLLM and the newest for the CPU, and check the command lines of ten models with the newest; installs 20 GB

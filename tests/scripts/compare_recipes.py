@@ -1,18 +1,15 @@
 """Compares our recipes with those in vLLM's source archive, and lists the families, parsers and flags that we lack.
 
 Only the models with tool calls of the last three months before vLLM's newest recipe count. The exit code is 1 if one
-of them lacks something for which ACCEPTED has no reason. Usage: compare_recipes.py VERSION FOLDER
+of them lacks something for which ACCEPTED has no reason. Usage: compare_recipes.py SOURCE_ARCHIVE
 """
 
 import datetime
 import itertools
-import os
 import re
 import sys
 import tarfile
 import tomllib
-import urllib.parse
-import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +19,6 @@ import yaml
 
 CONFIGS = Path(__file__).resolve().parents[2] / "cluster-configs"
 PERIOD = datetime.timedelta(days=92)
-TIMEOUT_S = 300
 
 # vLLM's parsers for the formats that a node parses itself, so that their families need no recipe.
 PARSED_BY_NODES = {"glm45", "glm47", "hermes", "qwen3_coder", "qwen3_xml"}
@@ -66,20 +62,6 @@ class OurRecipe:
     tool_parsers: set[str]
     reasoning_parsers: set[str]
     flags: set[str]
-
-
-def download(version: str, archive: Path) -> None:
-    """pip would build the archive to read its metadata, so this asks the index itself."""
-    page = os.environ.get("PIP_INDEX_URL", "https://pypi.org/simple").rstrip("/") + "/vllm/"
-    with urllib.request.urlopen(page, timeout=TIMEOUT_S) as answer:
-        link = re.search(rf'href="([^"#]*vllm-{re.escape(version)}\.tar\.gz)', answer.read().decode())
-    if link is None:
-        sys.exit(f"the package index has no source archive of vLLM {version}")
-
-    with urllib.request.urlopen(urllib.parse.urljoin(page, link[1]), timeout=TIMEOUT_S) as answer:
-        content = answer.read()
-    archive.parent.mkdir(parents=True, exist_ok=True)
-    archive.write_bytes(content)
 
 
 def value_of(flag: str, feature: dict[str, Any] | None) -> str | None:
@@ -139,11 +121,7 @@ def gaps(theirs: TheirRecipe, ours: list[OurRecipe]) -> list[str]:
 
 
 def main() -> None:
-    version, folder = sys.argv[1:]
-    archive = Path(folder) / f"vllm-{version}.tar.gz"
-    if not archive.exists():
-        download(version, archive)
-
+    archive = Path(sys.argv[1])
     theirs = sorted(their_recipes(archive), key=lambda recipe: (recipe.added, recipe.model))
     recent = [recipe for recipe in theirs if recipe.tool_parser and recipe.added > theirs[-1].added - PERIOD]
     ours = list(our_recipes())
@@ -159,7 +137,7 @@ def main() -> None:
         elif found:
             print(f"accepted {recipe.model}: {found}, because {reason}")
 
-    print(f"{len(recent)} recent models of vLLM {version} call tools, and {unexplained} of them lack something")
+    print(f"{len(recent)} recent models in {archive.name} call tools, and {unexplained} of them lack something")
     sys.exit(1 if unexplained else 0)
 
 

@@ -529,6 +529,9 @@ class Handler(BaseHTTPRequestHandler):
             entries = [logprobs(one, request) for one in [*request["prompt"], LETTER_A]]
             lists = {key: [entry[key][0] for entry in entries] for key in entries[0]}
             lists["token_logprobs"][0] = lists["top_logprobs"][0] = None
+            # vLLM 0.36 leaves the prompt's log-probabilities out of an answer that has token ids.
+            if request.get("return_token_ids") and not IS_SGLANG:
+                lists = {key: values[-1:] for key, values in lists.items()}
             echo = {"text": "?", "token_ids": [LETTER_A], "logprobs": lists, "finish_reason": "length"}
             return self.send(json.dumps({"choices": [echo]}))
         if "response_format" in request:

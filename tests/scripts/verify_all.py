@@ -37,6 +37,7 @@ NEEDS = {
     "verify-systemd": ["root", "debootstrap", "qemu-system-x86_64", "mke2fs"],
     "verify-terraform": [CONDA],
     "verify-upgrade": ["FROM"],
+    "verify-vllm-newest": ["c++"],
 }
 # The time in which a stopped verification may remove its clusters.
 STOP_SECONDS = 30

@@ -7,6 +7,7 @@ mod coding;
 mod dense;
 mod hybrid;
 mod latent;
+mod published;
 mod tokenizer_files;
 mod windowed;
 
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 pub use self::coding::coding_models;
+pub use self::published::{PublishedRun, published_runs};
 use self::tokenizer_files::{END_ID, START_ID};
 
 /// Bytes of a megabyte, the unit in which the sizes of weights are given here.

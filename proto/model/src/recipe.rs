@@ -10,6 +10,8 @@ use crate::{ArchitectureName, Bytes, EngineVersion, RecipeChat};
 const MAX_TEXT_BYTES: usize = 4096;
 const MAX_SECTIONS: usize = 32;
 const MAX_NAME_BYTES: usize = 64;
+/// More than half of any GPU. A larger number is a size in another unit.
+const MAX_RESERVE_GIB: u32 = 256;
 
 /// The content of a recipe file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +60,9 @@ pub struct RecipeSettings {
     /// Parts of the names of the tensors that the engine keeps in host memory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub host_tensors: Vec<String>,
+    /// The memory on each GPU that the engine has been measured to take beyond the weights, in place of the estimate's allowance.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reserve_gib: Option<u32>,
     /// The required environment variables.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
@@ -151,10 +156,12 @@ impl Recipe {
 
 impl VersionRecipe {
     /// Returns the stored form of a recipe. Tuning is left out, because a deployment that takes it has it in its own arguments.
+    /// So is the reserve, which is a part of the version's sizing.
     pub fn new(name: &str, recipe: &Recipe, host_memory: Bytes) -> Self {
         let stored = recipe.settings.iter().cloned().filter_map(|all| {
             let section = RecipeSettings {
                 host_tensors: Default::default(),
+                reserve_gib: None,
                 tuning: Default::default(),
                 variants: Default::default(),
                 ..all
@@ -219,6 +226,10 @@ impl RecipeSettings {
 
         if self.host_tensors.iter().chain(self.variants.values()).any(String::is_empty) {
             return Err("settings: a value in `host_tensors` or `variants` is empty: remove it".to_owned());
+        }
+
+        if let Some(reserve) = self.reserve_gib.filter(|reserve| *reserve > MAX_RESERVE_GIB) {
+            return Err(format!("reserve_gib: {reserve} is too much: state the GiB on one GPU, such as 17"));
         }
 
         let is_whole = |text: &&String| {

@@ -7,6 +7,7 @@ use crate::v1;
 convert_structs! {
     RecipeSettings {
         gpus, repositories, since, before, tool_call_parser, reasoning_parser, engine_renders, arguments, host_tensors, environment, tuning, variants,
+        reserve_gib,
     }
     RecipeChat { model_types, reasoning_efforts, reasoning_off, named_call_ids, later_system_messages }
     ModelTraits {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::dense::GLM;
 use super::hybrid::kimi_k3;
-use super::latent::{TOKENIZER, deepseek_v4, glm_5_2};
+use super::latent::{TOKENIZER, deepseek_v4, glm_5_2_config};
 use super::tokenizer_files::{ByteLevel, QWEN_3_5};
 use super::{Family, MB, interleaved};
 
@@ -13,9 +13,8 @@ const QWEN: ByteLevel<'_> = ByteLevel::qwen(&[QWEN_3_5]);
 /// Returns the repositories. Their expected layers, context and KV cache are not set.
 #[must_use]
 pub fn coding_models() -> Vec<Family> {
-    let glm = Family { repo: "zai-org/GLM-5.3", ..glm_5_2() };
     vec![
-        glm,
+        glm_5_3(),
         glm_flash(),
         qwen_3_8(),
         minimax_m3(),
@@ -41,6 +40,30 @@ impl Family {
         self.weight_bytes += bytes;
         self.json(INDEX, &index)
     }
+
+    /// Moves a part of the first shard into a tensor with this name, which stands for that tensor in all layers.
+    pub(super) fn containing(mut self, tensor: &str, bytes: u64) -> Self {
+        self.weight_files[0].1 -= bytes;
+        self.weight_bytes -= bytes;
+        self.table(&format!("model.layers.0.{tensor}.weight"), bytes)
+    }
+}
+
+/// Returns a GLM-5 with the tensors that tensor parallelism does not divide. The router has 16 bits, and the others 8.
+pub(super) fn glm_5(repo: &'static str, config: &Value, bytes: u64, indexers: u64) -> Family {
+    Family::new("GLM", repo, config)
+        .byte_level(GLM)
+        .template_file()
+        .shards(8, bytes)
+        .containing("self_attn.q_a_proj", 78 * 6144 * 2048)
+        .containing("self_attn.kv_a_proj_with_mqa", 78 * 6144 * 576)
+        .containing("self_attn.indexer.wq_b", indexers * 2048 * 32 * 128)
+        .containing("self_attn.indexer.wk", indexers * 6144 * 128)
+        .containing("mlp.gate", 75 * 6144 * 256 * 2)
+}
+
+pub(super) fn glm_5_3() -> Family {
+    glm_5("zai-org/GLM-5.3", &glm_5_2_config(), 755_000 * MB, 21)
 }
 
 fn with_vision(class: &str, model_type: &str, text: &Value) -> Value {
@@ -109,7 +132,7 @@ fn qwen_4() -> Family {
     .table("model.layers.1.ple.ngram_embedding.shard_0.weight", 38 << 30)
 }
 
-fn minimax_m3() -> Family {
+pub(super) fn minimax_m3() -> Family {
     let text = json!({
         "num_hidden_layers": 60, "hidden_size": 6144, "num_attention_heads": 64, "num_key_value_heads": 4, "head_dim": 128,
         "max_position_embeddings": 1_048_576, "num_local_experts": 128, "vocab_size": 200_064,
@@ -121,10 +144,11 @@ fn minimax_m3() -> Family {
         .byte_level(GLM)
         .template_file()
         .shards(8, 854_000 * MB)
+        .containing("block_sparse_moe.gate", 60 * 6144 * 128 * 4)
 }
 
 /// DeepSeek V4.1 has no chat template, since code builds its prompts.
-fn deepseek_v41() -> Family {
+pub(super) fn deepseek_v41() -> Family {
     let ratios = [vec![0; 2], vec![2; 18], vec![1; 20]].concat();
     let text = json!({
         "model_type": "deepseek_v41_text", "num_hidden_layers": 40, "hidden_size": 5120, "num_attention_heads": 64,
@@ -140,6 +164,8 @@ fn deepseek_v41() -> Family {
     )
     .byte_level(TOKENIZER)
     .shards(8, 308_000 * MB)
+    .containing("attn.wkv", 40 * 5120 * 512)
+    .containing("ffn.gate", 40 * 5120 * 384 * 2)
     .table("layers.1.engram.embed.weight", 101_500 * MB)
     .table("layers.14.engram.embed.weight", 101_500 * MB)
 }

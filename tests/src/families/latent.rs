@@ -18,7 +18,7 @@ pub(super) fn families() -> Vec<Family> {
 }
 
 /// Returns DeepSeek V3's configuration with some other values.
-fn like_v3(changes: Value) -> Value {
+pub(super) fn like_v3(changes: Value) -> Value {
     let mut config = json!({
         "architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "num_hidden_layers": 61, "hidden_size": 7168,
         "num_attention_heads": 128, "num_key_value_heads": 128, "kv_lora_rank": 512, "q_lora_rank": 1536,
@@ -86,17 +86,19 @@ pub(super) fn deepseek_v4() -> Family {
         .expecting(43, 1_048_576, kv_bytes)
 }
 
-pub(super) fn glm_5_2() -> Family {
+pub(super) fn glm_5_2_config() -> Value {
     let indexers = [&["full"; 2][..], &["full", "shared", "shared", "shared"].repeat(19)].concat();
-    let config = like_v3(json!({
+    like_v3(json!({
         "architectures": ["GlmMoeDsaForCausalLM"], "model_type": "glm_moe_dsa", "num_hidden_layers": 78, "hidden_size": 6144,
         "num_attention_heads": 64, "num_key_value_heads": 64, "head_dim": 192, "qk_nope_head_dim": 192, "v_head_dim": 256,
         "q_lora_rank": 2048, "index_head_dim": 128, "index_topk": 2048, "index_topk_freq": 4, "index_skip_topk_offset": 3,
         "indexer_types": indexers, "layer_types": vec!["deepseek_sparse_attention"; 78], "max_position_embeddings": 1_048_576,
         "rope_scaling": null, "rope_parameters": {"rope_type": "default", "rope_theta": 8_000_000}, "vocab_size": 154_880,
-    }));
+    }))
+}
 
-    Family::new("GLM", "zai-org/GLM-5.2-FP8", &config)
+fn glm_5_2() -> Family {
+    Family::new("GLM", "zai-org/GLM-5.2-FP8", &glm_5_2_config())
         .byte_level(GLM)
         .template_file()
         .shards(141, 755_000 * MB)

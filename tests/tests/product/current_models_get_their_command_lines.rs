@@ -22,7 +22,7 @@ const ROUGH: &str = "the weights nearly fill the GPUs";
 const MEMORY: u64 = 8 * 143_771;
 
 /// Starts two machines with the shipped vLLM configuration, whose program never starts.
-fn start(setup: FleetSetup, python: &Value) -> Result<Fleet> {
+pub(crate) fn start(setup: FleetSetup, python: &Value) -> Result<Fleet> {
     for model in coding_models() {
         setup.hub.publish(model.repo, repository(&model));
     }
@@ -38,11 +38,29 @@ fn start(setup: FleetSetup, python: &Value) -> Result<Fleet> {
     let fleet = setup.start_with_variables(&options, &[("HF_TOKEN", TOKEN)])?;
 
     stdout_of(fleet.cluster.run(&["model", "remove", "tiny"])?)?;
+    apply_recipes_for_h200(&fleet)?;
     Ok(fleet)
 }
 
+/// The simulated GPUs have the name of an H100, so the shipped recipes that name the H200 are added with that name instead.
+fn apply_recipes_for_h200(fleet: &Fleet) -> Result<()> {
+    const CONDITION: &str = r#"gpus = ["H200"]"#;
+
+    for entry in fs::read_dir(workspace_root().join("cluster-configs/recipes"))? {
+        let entry = entry?;
+        let recipe = fs::read_to_string(entry.path())?;
+        if recipe.contains(CONDITION) {
+            let file = fleet.folder().join(entry.file_name());
+            fs::write(&file, recipe.replace(CONDITION, r#"gpus = ["H100"]"#))?;
+            stdout_of(fleet.cluster.run(&["recipe", "add", &file.to_string_lossy()])?)?;
+        }
+    }
+
+    Ok(())
+}
+
 /// Returns the dry run of a deployment and its notes. The machine that runs this test may lack the host memory for it.
-fn plan(fleet: &Fleet, keys: &Value) -> Result<(Value, String)> {
+pub(crate) fn plan(fleet: &Fleet, keys: &Value) -> Result<(Value, String)> {
     let file = fleet.folder().join("models.json");
     fs::write(&file, json!({ "deployments": { "m": keys } }).to_string())?;
 

@@ -51,6 +51,7 @@ mod engines_run_in_containers;
 mod engines_run_unprivileged;
 mod engines_serve_what_nodes_cannot;
 mod errors_reach_sentry_without_personal_data;
+mod estimates_are_compared_with_published_runs;
 mod every_cluster_config_is_loaded;
 mod every_engine_obeys_a_schema;
 mod external_engines_are_verified;

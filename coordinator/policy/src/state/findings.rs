@@ -155,11 +155,10 @@ impl RolloutFindings {
 impl Deployment {
     /// Forgets the checks and the measurements of versions that no rollback leads to.
     pub(super) fn prune_findings(&mut self) {
-        let previous = self.previous.as_ref().map(|previous| &previous.version);
-        let is_kept = |version: &String| *version == self.version || Some(version) == previous;
-
-        self.findings.checks.retain(|version, _| is_kept(version));
-        self.findings.measurements.retain(|version, _| is_kept(version));
+        let mut findings = std::mem::take(&mut self.findings);
+        findings.checks.retain(|version, _| self.leads_to(version));
+        findings.measurements.retain(|version, _| self.leads_to(version));
+        self.findings = findings;
     }
 
     /// Returns whether a version is the current one, or that of a rollback.

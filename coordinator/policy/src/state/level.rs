@@ -3,7 +3,9 @@
 //! A member that cannot decode a log entry stops. During a rolling upgrade the leader therefore refuses every command above
 //! the level of the oldest member.
 
-use helixflow_model::{CoordinatorId, FeatureLevel, LaunchOptions, ModelSource, ModelSpec, NodeInventory};
+use helixflow_model::{
+    CoordinatorId, FeatureLevel, LaunchOptions, ModelSource, ModelSpec, NodeInventory, Recipe,
+};
 
 use super::{
     ClusterState, Command, DeploymentChange, Finding, Move, MoveReason, TargetVersion, legacy::Frozen,
@@ -46,7 +48,7 @@ pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
 const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 /// Further pools are stored apart from the versions.
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
-/// The level of release 0.1.6: recipes say how their models read chats, the state has a log of problems, stops name their evidence,
+/// The level of release 0.1.6: recipes have chat settings and reserves, the state has a log of problems, stops name their evidence,
 /// decisions name their term, the clock can be set back, a restored cluster adopts engines, blocks cover conversations and can be lifted,
 /// admins restart replicas, the leader checks each replica, versions have images and engine checks, and crashes halt rollouts.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
@@ -62,7 +64,7 @@ impl Command {
                 .iter()
                 .map(|settings| level_of_settings(settings))
                 .fold(level_of_spec(spec), Ord::max),
-            Self::SetRecipe { recipe: Some(recipe), .. } if !recipe.chat.is_empty() => RELEASE_0_1_6,
+            Self::SetRecipe { recipe: Some(recipe), .. } => level_of_recipe(recipe),
             Self::BlockRequest { request: Some(request), .. } if request.conversation.is_some() => {
                 RELEASE_0_1_6
             }
@@ -131,6 +133,11 @@ impl Command {
             | Self::RecordUsage { .. } => OPERATOR_SETTINGS,
         }
     }
+}
+
+fn level_of_recipe(recipe: &Recipe) -> FeatureLevel {
+    let has_reserve = recipe.settings.iter().any(|section| section.reserve_gib.is_some());
+    if has_reserve || !recipe.chat.is_empty() { RELEASE_0_1_6 } else { RELEASE_0_1_5 }
 }
 
 fn level_of_plan(moves: &[Move]) -> FeatureLevel {

@@ -16,6 +16,9 @@ pub(crate) const GIB: u64 = 1 << 30;
 /// Returns an engine's reserve. The arguments are its flags, its stated fraction of a GPU, and its version if it may take all free memory.
 type ReserveRule = fn(&EngineFlags<'_>, Option<f64>, Option<EngineVersion>) -> EngineReserve;
 
+/// Returns the arguments for a replica's cache tiers. The last argument is the engine's version, if it has reported one.
+type OffloadRule = fn(&Offload, ReplicaShape, Option<Transfer>, Option<EngineVersion>) -> Vec<String>;
+
 /// The declaration of an engine.
 pub(crate) struct EngineKind {
     /// The Python package that the node can ask, which is also the engine's name in recipes.
@@ -47,7 +50,7 @@ pub(crate) struct EngineKind {
     pub(crate) adapter_model: fn(&str, &str) -> String,
     pub(crate) transfer: TransferProtocol,
     /// Returns the arguments for the tiers of the KV cache, together with those for transfers.
-    pub(crate) offload_arguments: fn(&Offload, ReplicaShape, Option<Transfer>) -> Vec<String>,
+    pub(crate) offload_arguments: OffloadRule,
     /// Whether the host tier is a file in `/dev/shm`.
     pub(crate) offloads_to_shared_memory: bool,
     /// The first release whose engines are known to pull from each other's host tiers.

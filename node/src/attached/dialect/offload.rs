@@ -3,11 +3,14 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use helixflow_model::{Bytes, ReplicaShape};
+use helixflow_model::{Bytes, EngineVersion, ReplicaShape};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::transfer::{CONNECTOR_FLAG, PARAMETERS, Transfer};
+
+/// The first release of vLLM that spreads the size of a rank's host tier over the rank's nodes.
+const VLLM_SPREADS_HOST_TIER: EngineVersion = EngineVersion([0, 35, 0]);
 
 /// The tiers of one engine.
 #[derive(Clone, Serialize, Deserialize)]
@@ -45,9 +48,10 @@ pub(super) fn vllm_arguments(
     offload: &Offload,
     shape: ReplicaShape,
     transfer: Option<Transfer>,
+    version: Option<EngineVersion>,
 ) -> Vec<String> {
-    // Each data-parallel rank maps a whole region on each of its nodes.
-    let bytes = offload.host.0 / u64::from(shape.data.div_ceil(shape.nodes));
+    let bytes = vllm_bytes_per_rank(offload.host, shape, version);
+
     // An answer is a part of the next turn's prompt.
     let mut tiers = json!({ "cpu_bytes_to_use": bytes, "offload_prompt_only": false });
     let files = offload.folder.iter().map(
@@ -76,11 +80,22 @@ pub(super) fn vllm_arguments(
     vec![CONNECTOR_FLAG.to_owned(), config.to_string()]
 }
 
+/// Returns the size that makes vLLM take `on_each_node` of each node's memory.
+fn vllm_bytes_per_rank(on_each_node: Bytes, shape: ReplicaShape, version: Option<EngineVersion>) -> u64 {
+    let ranks_on_a_node = u64::from(shape.data.div_ceil(shape.nodes));
+    let nodes_of_a_rank = u64::from(shape.nodes.div_ceil(shape.data));
+    let share = on_each_node.0 / ranks_on_a_node;
+
+    // An earlier release maps the whole size on each node. So might an unknown one.
+    if version >= Some(VLLM_SPREADS_HOST_TIER) { share.saturating_mul(nodes_of_a_rank) } else { share }
+}
+
 /// Returns SGLang's arguments for HiCache and for transfers. The size is in whole gigabytes for each GPU. A decode replica has no prefix cache.
 pub(super) fn sglang_arguments(
     offload: &Offload,
     shape: ReplicaShape,
     transfer: Option<Transfer>,
+    _: Option<EngineVersion>,
 ) -> Vec<String> {
     let gigabytes = (offload.host.0 / u64::from(shape.gpus_per_node()) / 1_000_000_000).max(1);
     let own = ["--enable-hierarchical-cache".to_owned(), format!("--hicache-size={gigabytes}")];
@@ -100,9 +115,23 @@ mod tests {
             [(1, 8, 1, 800), (1, 2, 4, 200), (2, 16, 1, 800), (2, 1, 16, 100)]
         {
             let shape = ReplicaShape { nodes, tensor, pipeline: 1, data };
-            let config = vllm_arguments(&offload, shape, None).remove(1);
+            let config = vllm_arguments(&offload, shape, None, None).remove(1);
             assert!(config.contains(&format!("\"cpu_bytes_to_use\":{gigabytes}000000000,")), "{config}");
-            assert_eq!(sglang_arguments(&offload, shape, None)[1], "--hicache-size=100");
+            assert_eq!(sglang_arguments(&offload, shape, None, None)[1], "--hicache-size=100");
         }
+    }
+
+    #[test]
+    fn a_rank_of_a_recent_vllm_gets_the_host_memory_of_all_its_nodes() {
+        let bytes = |version, nodes, tensor, data| {
+            let shape = ReplicaShape { nodes, tensor, pipeline: 1, data };
+            vllm_bytes_per_rank(Bytes(800), shape, EngineVersion::reported(version))
+        };
+
+        assert_eq!(bytes("0.34.1", 2, 16, 1), 800);
+        assert_eq!(bytes("0.35.0", 2, 16, 1), 1600);
+        assert_eq!(bytes("0.36.0", 4, 16, 2), 1600);
+        assert_eq!(bytes("0.36.0", 2, 8, 2), 800);
+        assert_eq!(bytes("0.36.0", 1, 2, 4), 200);
     }
 }

@@ -24,8 +24,8 @@ const RESERVE: u64 = 2 * GIB;
 /// The first release that takes all free memory by default, apart from the peak that it has measured and a margin.
 const MEASURES: EngineVersion = EngineVersion([0, 34, 0]);
 /// For GPUs from a number of GiB on: the default tokens of a batch, and an allowance in MiB for that margin and for the CUDA context. The
-/// margin is 1 GiB, or three quarters of the peak.
-const TIERS: [(u64, u32, u64); 2] = [(0, 2048, 1536), (70, 8192, 4096)];
+/// margin is 1 GiB, or three quarters of the peak, which grows with the batch.
+const TIERS: [(u64, u32, u64); 3] = [(0, 2048, 1536), (70, 8192, 4096), (160, 16_384, 7680)];
 
 const UNEVEN_STAGES: &str =
     "each stage of vLLM sizes the host tier by its own layers, and unequal stages copy blocks out of bounds";
@@ -173,6 +173,11 @@ fn body(request: &ChoiceRequest<'_>) -> Value {
     let mut body = openai::body(request);
     if request.sampling.logprobs.is_some() {
         body["return_tokens_as_token_ids"] = json!(true);
+    }
+
+    // With token ids, vLLM 0.36 leaves out the log-probabilities of the prompt.
+    if request.echo {
+        body["return_token_ids"] = json!(false);
     }
 
     if !request.allowed.is_empty() {

@@ -178,6 +178,7 @@ pub(super) fn arguments(
             tiers,
             spec.shape_on(values.gpus as u32),
             transfer,
+            config.version,
         )),
         None => arguments.extend(transfer.into_iter().flat_map(Transfer::arguments)),
     }

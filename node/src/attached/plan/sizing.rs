@@ -1,8 +1,8 @@
 //! The memory of a model on each GPU, as vLLM and SGLang allocate it with their flags. Pure.
 
 use helixflow_model::{
-    AdapterLayout, Bytes, CacheSplit, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, Permille,
-    TensorSplit,
+    AdapterLayout, Bytes, CacheSplit, GpuScaling, GpuSizing, KvProfile, ModelLayout, ModelSpec, ModelTraits,
+    Permille, RecipeSettings, TensorSplit,
 };
 
 use crate::attached::config::EngineConfig;
@@ -14,8 +14,56 @@ use crate::attached::dialect::kind::{EngineReserve, GIB};
 const OTHER_PARALLELISM: [&str; 6] =
     ["--pipeline-parallel-size", "--data-parallel-size", "-pp", "-dp", "--pp-size", "--dp-size"];
 
+/// Parts of the names of the tensors of which every GPU has a whole copy under tensor parallelism.
+const UNDIVIDED_TENSORS: [&str; 10] = [
+    // The projections into the latent space of MLA.
+    ".q_a_proj.",
+    ".kv_a_proj_with_mqa.",
+    "attn.wq_a.",
+    "attn.wkv.",
+    // The parts of sparse attention that select and compress tokens.
+    ".indexer.",
+    ".compressor.",
+    // The routers of experts.
+    "mlp.gate.",
+    "moe.gate.",
+    "ffn.gate.",
+    ".router.",
+];
+
+/// The corrections of the formula that a model's tensors and its recipe call for.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Corrections {
+    /// The size in the checkpoint of the tensors that are not divided.
+    undivided: Bytes,
+    /// The measured reserve on each GPU, which replaces the engine's allowance.
+    reserve: Option<Bytes>,
+}
+
+impl Corrections {
+    /// `sections` are those of the recipe that apply.
+    pub(crate) fn new(traits: Option<&ModelTraits>, sections: &[&RecipeSettings]) -> Self {
+        let is_undivided = |name: &str| {
+            !name.contains("experts.") && UNDIVIDED_TENSORS.iter().any(|part| name.contains(part))
+        };
+        let tensors = traits.into_iter().flat_map(|traits| &traits.tensor_bytes);
+        let undivided = tensors.filter(|(name, _)| is_undivided(name)).map(|(_, bytes)| *bytes);
+
+        let reserve_gib = sections.iter().rev().find_map(|section| section.reserve_gib);
+        Self {
+            undivided: Bytes(undivided.fold(0, u64::saturating_add)),
+            reserve: reserve_gib.map(|gib| Bytes(u64::from(gib) * GIB)),
+        }
+    }
+}
+
 /// Returns the sizing, without the conversations that the coordinator chooses; `None` if the engine's use of memory is unknown.
-pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayout) -> Option<GpuSizing> {
+pub(crate) fn sizing(
+    config: &EngineConfig,
+    spec: &ModelSpec,
+    layout: &ModelLayout,
+    corrections: Corrections,
+) -> Option<GpuSizing> {
     let flags = config.flags(spec);
     let is_other = OTHER_PARALLELISM.iter().any(|flag| flags.value(&[flag]).is_some_and(|size| size != "1"));
     if config.address.is_some() || is_other {
@@ -29,8 +77,9 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
     // With sleep or a KV connector, an engine has a fraction too.
     let version =
         config.version.filter(|_| config.needs_gpu() && !spec.launch.sleep && spec.launch.prefill.is_none());
-    let EngineReserve { usable, tiers, by_gpus: reserve } = config.kind().reserve?(&flags, fraction, version);
-    let weights = weights(spec, layout, &flags);
+    let EngineReserve { usable, tiers, by_gpus: allowance } =
+        config.kind().reserve?(&flags, fraction, version);
+    let weights = LoadedWeights::new(spec, layout, &flags, corrections.undivided);
 
     let offloaded = flags.number(&["--cpu-offload-gb"]).unwrap_or(0.0) * GIB as f64;
     let context_parallel = flags.number(&["--decode-context-parallel-size", "-dcp"]).unwrap_or(1_u32).max(1);
@@ -40,23 +89,23 @@ pub(crate) fn sizing(config: &EngineConfig, spec: &ModelSpec, layout: &ModelLayo
         split.gpus.is_multiple_of(context_parallel) && fixed.is_none_or(|gpus| gpus == split.gpus)
     };
 
-    let split =
-        |split: &CacheSplit| {
-            let kv = cache(split, &flags);
-            TensorSplit {
-                gpus: split.gpus,
-                weights: Bytes(
-                    (weights / u64::from(split.gpus))
-                        .saturating_sub(offloaded as u64)
-                        .saturating_add(adapters(config, spec, layout.adapter, split.gpus.into())),
-                ),
-                reserve: Bytes(reserve(split.gpus.into())),
-                kv: KvProfile { per_token: Bytes(kv.per_token.0.div_ceil(context_parallel.into())), ..kv },
-            }
-        };
+    let split = |split: &CacheSplit| {
+        let gpus = u64::from(split.gpus);
+        let own_weights = weights.on_each_of(gpus).saturating_sub(offloaded as u64);
+        let kv = cache(split, &flags);
+
+        TensorSplit {
+            gpus: split.gpus,
+            weights: Bytes(own_weights.saturating_add(adapters(config, spec, layout.adapter, gpus))),
+            reserve: corrections.reserve.unwrap_or_else(|| Bytes(allowance(gpus))),
+            kv: KvProfile { per_token: Bytes(kv.per_token.0.div_ceil(context_parallel.into())), ..kv },
+        }
+    };
 
     // The estimate may be too high, and an engine that is given it exits after it has loaded the weights.
-    let can_fit_context = config.kind().fits_context_since.is_some_and(|since| config.version >= Some(since));
+    // An engine that has not reported its release is taken for a supported one.
+    let is_recent = |since| config.version.is_none_or(|version| version >= since);
+    let can_fit_context = config.kind().fits_context_since.is_some_and(is_recent);
 
     let splits: Vec<TensorSplit> = layout.splits.iter().filter(is_possible).map(split).collect();
     (!splits.is_empty()).then(|| GpuSizing {
@@ -74,10 +123,31 @@ fn has_32_bits(flags: &EngineFlags<'_>) -> bool {
     matches!(flags.value(&["--dtype"]), Some("float32" | "float"))
 }
 
-/// Returns the bytes of the weights on the GPUs once they are loaded.
-fn weights(spec: &ModelSpec, layout: &ModelLayout, flags: &EngineFlags<'_>) -> u64 {
-    let on_host = spec.recipe.as_ref().map_or(0, |recipe| recipe.host_memory.0);
-    let stored = spec.effective_profile().weights.0.saturating_sub(on_host);
+/// The bytes of the weights on the GPUs once they are loaded.
+struct LoadedWeights {
+    divided: u64,
+    undivided: u64,
+}
+
+impl LoadedWeights {
+    fn new(spec: &ModelSpec, layout: &ModelLayout, flags: &EngineFlags<'_>, undivided: Bytes) -> Self {
+        let on_host = spec.recipe.as_ref().map_or(0, |recipe| recipe.host_memory.0);
+        let stored = spec.effective_profile().weights.0.saturating_sub(on_host);
+        let all = converted(stored, layout, flags);
+
+        // The undivided tensors keep their share of the whole through a conversion.
+        let undivided = u128::from(undivided.0.min(stored)) * u128::from(all) / u128::from(stored.max(1));
+        let undivided = u64::try_from(undivided).unwrap_or(all);
+        Self { divided: all - undivided, undivided }
+    }
+
+    fn on_each_of(&self, gpus: u64) -> u64 {
+        self.divided / gpus + self.undivided
+    }
+}
+
+/// Returns the bytes of a checkpoint's weights in the data type that the flags give them.
+fn converted(stored: u64, layout: &ModelLayout, flags: &EngineFlags<'_>) -> u64 {
     if layout.value_bytes == 0 {
         return stored;
     }
@@ -152,7 +222,7 @@ mod tests {
         let [kv, kv_8bit] = [1000, 500].map(|bytes| KvProfile::dense(Bytes(bytes)));
         let splits = [1, 2, 4].map(|gpus| CacheSplit { gpus, kv, kv_8bit }).into();
         let layout = ModelLayout { splits, value_bytes: 2, embedding_values: GIB, ..ModelLayout::default() };
-        sizing(&EngineConfig::known(engine).unwrap()[0], &spec, &layout).unwrap()
+        sizing(&EngineConfig::known(engine).unwrap()[0], &spec, &layout, Corrections::default()).unwrap()
     }
 
     #[test]
@@ -193,7 +263,8 @@ mod tests {
             };
 
             let weights = |spec: &ModelSpec| {
-                sizing(&EngineConfig::known(engine).unwrap()[0], spec, &layout).unwrap().splits[0].weights.0
+                let config = &EngineConfig::known(engine).unwrap()[0];
+                sizing(config, spec, &layout, Corrections::default()).unwrap().splits[0].weights.0
             };
             let plain = weights(&spec);
             spec.launch.lora = Some(helixflow_model::LoraLimits::new(None, None, None));

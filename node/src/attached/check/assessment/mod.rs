@@ -15,7 +15,7 @@ use helixflow_model::{
 
 use crate::attached::config::EngineConfig;
 use crate::attached::dialect::flags::{TRUST_REMOTE_CODE, flag_of};
-use crate::attached::plan::sizing::sizing;
+use crate::attached::plan::sizing::{Corrections, sizing};
 use crate::attached::probe::{Answer, EngineFacts, UNKNOWN_PYTHON};
 use crate::attached::recipes::{self, Adapted, EngineSite};
 
@@ -91,9 +91,15 @@ pub(crate) fn assess(
         found.notes.extend(parsing::notes(site, &adapted, &input, &command));
     }
 
-    // The sizing for recent versions needs a field that such a cluster cannot store either.
-    adapted.config.version.take_if(|_| model.recipes.is_none());
-    let sizing = model.layout.and_then(|layout| sizing(&adapted.config, &adapted.spec, layout));
+    // A cluster that cannot store recipes cannot store that an engine fits the context either, so it gets the cautious figures.
+    let can_store_fitting = model.recipes.is_some();
+    adapted.config.version.take_if(|_| !can_store_fitting);
+
+    let corrections = Corrections::new(model.traits, &sections);
+    let sizing = model.layout.and_then(|layout| sizing(&adapted.config, &adapted.spec, layout, corrections));
+    let sizing =
+        sizing.map(|sizing| GpuSizing { fits_context: sizing.fits_context && can_store_fitting, ..sizing });
+
     Assessment { recipe, sizing, command: command_line::without_secrets(command), ..found }
 }
 

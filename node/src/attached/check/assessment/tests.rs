@@ -51,8 +51,8 @@ impl Case {
         ));
         let recipes = [("own".to_owned(), recipe.unwrap())].into();
 
-        let layout =
-            ModelLayout { splits: vec![CacheSplit { gpus: 1, ..Default::default() }], ..Default::default() };
+        let splits = [1, 4].map(|gpus| CacheSplit { gpus, ..Default::default() }).into();
+        let layout = ModelLayout { splits, ..Default::default() };
         let model = Candidate {
             spec: &self.spec,
             layout: Some(&layout),
@@ -185,6 +185,46 @@ fn a_vllm_that_measures_its_memory_gets_more_of_it_and_every_one_fits_the_contex
         [sized("0.33.0", false), sized("0.36.0", true), sized("0.34.0", false)],
         [with_fraction.clone(), with_fraction, (134, "auto".to_owned())]
     );
+}
+
+#[test]
+fn a_vllm_that_has_not_reported_its_version_fits_the_context_too() {
+    let case = Case { answer: Err("it has not answered".to_owned()), ..Case::own() };
+    assert!(case.assess().sizing.unwrap().fits_context);
+}
+
+#[test]
+fn every_gpu_has_the_whole_of_the_tensors_that_are_not_divided() {
+    let mut case = Case::own();
+    case.traits.tensor_bytes = [
+        ("model.layers.N.self_attn.q_a_proj.weight".to_owned(), 3 * GIB),
+        ("model.layers.N.mlp.gate.weight".to_owned(), GIB),
+        ("model.layers.N.mlp.gate_proj.weight".to_owned(), 10 * GIB),
+        ("model.layers.N.mlp.experts.N.mlp.gate.weight".to_owned(), 30 * GIB),
+    ]
+    .into();
+
+    let sizing = case.assess().sizing.unwrap();
+    assert_eq!(sizing.splits[0].weights, Bytes(100 * GIB));
+    assert_eq!(sizing.splits[1].weights, Bytes((96 / 4 + 4) * GIB));
+}
+
+#[test]
+fn a_gpu_from_160_gib_has_twice_the_batch() {
+    let sizing = Case::own().assess().sizing.unwrap();
+    let in_flight = |gib: u64| sizing.kv(&sizing.splits[0], Bytes(gib * GIB)).window;
+
+    assert_eq!([in_flight(140), in_flight(179)], [2 * 8192, 2 * 16_384]);
+}
+
+#[test]
+fn the_reserve_of_a_recipe_replaces_the_allowance_and_is_not_stored_with_the_recipe() {
+    let sections =
+        "reserve_gib = 9\n[[settings]]\nreserve_gib = 17\n[[settings]]\ngpus = ['L4']\nreserve_gib = 1";
+    let Assessment { sizing, recipe, .. } = Case { sections, ..Case::own() }.assess();
+
+    assert_eq!(sizing.unwrap().splits[1].reserve, Bytes(17 * GIB));
+    assert_eq!(recipe.unwrap().settings, [], "a new reserve must not make `model rollout` restart a model");
 }
 
 #[test]
