@@ -22,7 +22,19 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     steps:
+      # A run takes about all of the 14 GB that GitHub promises: 8 for the build, 3 for tools, and 3 for crates and their cache.
+      - name: Free the disk of the runner's SDKs, and check that a run fits
+        run: |
+          find /unused -mindepth 2 -delete
+          free=$(df --output=avail --block-size=1G . | tail -n 1)
+          if [ "$free" -lt 20 ]; then
+            echo "The runner has $free GB of free disk, and a run may need 20: use a larger one."
+            exit 1
+          fi
       - uses: actions/checkout@v5
         with:
           persist-credentials: false

@@ -196,12 +196,12 @@ verify-idle: product-tools release ## Measure an idle cluster for a minute; expe
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 ON_VLLM := vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_fits vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: \
-           vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does::
+           vllm_separates_prefill::
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: product-tools $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas, cache tiers and handovers with the real vLLM on the CPU, of which six gigabytes are installed
 	$(call CONTRACT,vllm)
-	$(PRODUCT_TESTS) -- $(ON_VLLM) --ignored --nocapture --test-threads 1
+	$(PRODUCT_TESTS) -- $(ON_VLLM) groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
 verify-vllm-newest: export HELIXFLOW_TEST_VLLM := $(VLLM_NEWEST)/bin/python
 verify-vllm-newest: product-tools $(DEPLOYMENT)/installed $(VLLM_NEWEST)/runs-on-cpu ## Do the same with the newest vLLM, after compiling its kernels for the CPU

@@ -11,10 +11,12 @@ import contextlib
 import itertools
 import json
 import pathlib
+import time
 from typing import Any
 
 from stand_in_cache import Publisher
 
+HANDSHAKE_SECONDS = 0.05
 DEAD_SOURCE_SECONDS, HANGING_SOURCE_SECONDS = 5, 30
 
 
@@ -27,6 +29,8 @@ class Tiers:
         self.roots = [pathlib.Path(tier["root_dir"]) for tier in secondary if tier["type"] == "fs"]
         self.peer = next((tier for tier in secondary if tier["type"] == "p2p"), None)
         self.network = asyncio.Lock()
+        # The time from which each source can be pulled from.
+        self.sessions: dict[tuple[str, int], float] = {}
         self.publisher = publisher
         # The least recently used block comes first.
         self.host: collections.OrderedDict[int, None] = collections.OrderedDict()
@@ -44,11 +48,16 @@ class Tiers:
 
     async def pull(self, source: dict[str, Any], keys: list[int], blocks_per_second: float) -> None:
         """Copies the blocks that follow its own ones from another engine."""
+        # Like vLLM 0.36, it connects when a request first names a source, and does not wait for the handshake.
+        address = (source["remote_host"], source["remote_port"])
+        if time.monotonic() < self.sessions.setdefault(address, time.monotonic() + HANDSHAKE_SECONDS):
+            return
+
         missing = list(itertools.dropwhile(self.host.__contains__, keys[: self.size]))
         if not missing or not self.peer:
             return
         try:
-            reader, writer = await asyncio.open_connection(source["remote_host"], source["remote_port"])
+            reader, writer = await asyncio.open_connection(*address)
             with contextlib.closing(writer):
                 writer.write(json.dumps(missing).encode())
                 writer.write_eof()

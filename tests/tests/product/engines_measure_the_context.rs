@@ -78,7 +78,9 @@ fn vllm_fits_the_context_into_too_little_memory_with_and_without_sleep() -> Resu
         let model: Value = serde_json::from_str(&http::get(&api, &format!("/v1/models/{name}"))?.1)?;
         context = model["max_model_len"].as_u64().context("a context")?;
         let log = stdout_of(cluster.run(&["logs", name, "--tail=5000"])?)?;
-        assert!(log.contains(&format!("reduced from 8192 to {context}")), "{context}: {log}");
+        let has_reduced =
+            |line: &str| line.contains("reduced") && line.contains(&format!("from 8192 to {context} "));
+        assert!(log.lines().any(has_reduced), "{context}: {log}");
 
         let answer = post(
             &cluster,

@@ -44,6 +44,7 @@ pub(super) async fn new_calls(
         transfer: None,
         handoff: None,
         pull_site: None,
+        introductions: Arc::default(),
         pull: None,
     })
 }

@@ -9,6 +9,7 @@ use tonic::Status;
 
 use super::effort::EffortMemory;
 use super::handoff::Handoff;
+use super::introduction::Introductions;
 use super::pull::{Pull, PullSite};
 use crate::attached::choice::partial_tokens::PartialTokens;
 use crate::attached::client::EngineClient;
@@ -45,7 +46,8 @@ pub(crate) struct Calls {
     pub(crate) handoff: Option<Arc<Handoff>>,
     /// Present if the engine can pull blocks from others.
     pub(crate) pull_site: Option<PullSite>,
-    /// Present in the calls of a request that does.
+    pub(crate) introductions: Arc<Introductions>,
+    /// Present in the calls of a request that pulls.
     pub(crate) pull: Option<Arc<Pull>>,
 }
 

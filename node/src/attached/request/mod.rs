@@ -5,6 +5,7 @@ mod chat;
 mod effort;
 mod generation;
 mod handoff;
+mod introduction;
 pub(super) mod pull;
 mod routes;
 pub(super) mod serve;

@@ -25,7 +25,7 @@ pub(crate) struct PullSite {
 
 /// The pull of one prompt.
 pub(crate) struct Pull {
-    source: SocketAddr,
+    pub(super) source: SocketAddr,
     /// The tokens that the source is expected to add to those of the engine's own cache.
     pub(crate) tokens: u32,
     /// The time after which the engine gets the prompt again without the source.
@@ -38,6 +38,11 @@ impl PullSite {
     pub(crate) fn of_rank(mut self, rank: u32) -> Self {
         self.own.address.set_port(self.own.address.port().saturating_add(rank as u16));
         self
+    }
+
+    /// Returns the members of a request that make the engine pull from a source.
+    pub(super) fn members(self, source: SocketAddr) -> Value {
+        pull_members(source, &format!("{}-{}", self.own.address, PULLS.fetch_add(1, Relaxed)))
     }
 
     /// Returns the source of a request and the tokens that it has, if this engine may use them.
@@ -63,8 +68,7 @@ impl Pull {
 
     /// Returns the members that make the engine pull, for the first call that asks.
     pub(crate) fn take_members(&self, own: PullSite) -> Option<Value> {
-        let id = || format!("{}-{}", own.own.address, PULLS.fetch_add(1, Relaxed));
-        (!self.is_spent.swap(true, Relaxed)).then(|| pull_members(self.source, &id()))
+        (!self.is_spent.swap(true, Relaxed)).then(|| own.members(self.source))
     }
 }
 

@@ -37,6 +37,10 @@ pub(crate) async fn serve(
     let mut queued = queued(&request, cached.map(CachedTokens::total));
     let own_tokens = cached.map_or(request.cache_hint.cached_tokens, CachedTokens::total);
     calls.pull = plan_pull(&calls, &request, own_tokens).map(Arc::new);
+    if let Some(pull) = &calls.pull {
+        // Boxed, because the future of every request would have room for it.
+        Box::pin(calls.introduce(pull.source, &request)).await;
+    }
 
     if calls.handoff.is_some() {
         queued.uncached = 0;

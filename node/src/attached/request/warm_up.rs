@@ -23,6 +23,8 @@ use crate::backend::{BackendRequest, EngineChat, WarmUp};
 
 /// An engine that has had no pause between live prompts for this long is too busy for further conversations.
 const MAX_WAIT: Duration = Duration::from_secs(30);
+/// A source that lacks one slice lacks the later ones too. It gets a second chance, since the first slice may precede its handshake.
+const MAX_MISSES: u32 = 2;
 
 fn no_room() -> Status {
     status(Reason::QueueFull, "the conversation would displace active ones: choose another replica")
@@ -51,11 +53,16 @@ impl Calls {
             return Err(no_room());
         }
 
+        let mut source =
+            self.pull_site.and_then(|site| site.source(&request)).filter(|(_, tokens)| *tokens > own);
+        if let Some((address, _)) = source {
+            self.introduce(address, &request).await;
+        }
+
         // A prompt may crash only an engine that has to compute it, so the gateway must learn of that.
         self.begin_attempt(None, 1);
 
-        let mut source =
-            self.pull_site.and_then(|site| site.source(&request)).filter(|(_, tokens)| *tokens > own);
+        let mut misses = 0;
         let mut slices = WarmUpSlices::new(prompt, own);
         let mut sent = own;
         let mut found = 0;
@@ -82,9 +89,8 @@ impl Calls {
                 sent = end;
             }
 
-            // A source that lacks one slice lacks the later ones too.
-            let was_loaded = slices.advance(found);
-            source = source.filter(|_| was_loaded);
+            misses += u32::from(!slices.advance(found));
+            source = source.filter(|_| misses < MAX_MISSES);
         }
 
         Ok(Usage { prompt, cached: prompt.saturating_sub(slices.computed), ..Usage::default() })

@@ -48,7 +48,7 @@ impl Calls {
         self.send(body, input).await
     }
 
-    async fn send(&self, body: Value, input: EngineInput<'_>) -> Result<Events, EngineError> {
+    pub(super) async fn send(&self, body: Value, input: EngineInput<'_>) -> Result<Events, EngineError> {
         match input {
             EngineInput::Chat => self.client.stream(chat::PATH, body).await,
             EngineInput::Tokens(parts) => self.client.stream_prompt(self.api.path, &body, parts).await,
