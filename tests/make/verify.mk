@@ -195,7 +195,7 @@ verify-answer-cache: ## Measure recall, memory and lookup time of the semantic c
 verify-idle: product-tools release ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
-ON_VLLM := vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_fits vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: \
+ON_VLLM := vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_fits vllm_listens vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: \
            vllm_separates_prefill::
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python

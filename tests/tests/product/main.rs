@@ -106,6 +106,7 @@ mod sampling_parameters_take_effect;
 mod sdk_versions_follow_the_document;
 mod services_run_under_systemd;
 mod sglang_computes_for_nodes;
+mod single_engines_listen_on_loopback;
 mod stored_responses_belong_to_their_tenant;
 mod streams_continue_on_attached_engines;
 mod streams_survive_lost_processes;

@@ -75,7 +75,7 @@ fn wait_until_ready(groups: &Groups, after: u64) -> Result<u64> {
     generation().context("the group has ended again")
 }
 
-fn greedy_text(groups: &Groups) -> Result<String> {
+pub(crate) fn greedy_text(groups: &Groups) -> Result<String> {
     let request = json!({ "model": "m", "prompt": "The tide is low, and", "max_tokens": 32, "ignore_eos": true, "temperature": 0, "stream": true });
     Ok(EventStream::open(&groups.cluster, "/v1/completions", &request, &[])?.completion(|_| Ok(()))?.0)
 }
@@ -91,14 +91,14 @@ pub(crate) fn engine_processes(cluster: &TestCluster) -> BTreeSet<u32> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(of_engine).collect()
 }
 
-fn deploy(groups: &Groups, mut sizes: Value) -> Result<u64> {
+pub(crate) fn deploy(groups: &Groups, mut sizes: Value) -> Result<u64> {
     sizes["model"] = json!(REPOSITORY);
     sizes["context"] = json!(512);
     stdout_of(groups.apply(sizes)?)?;
     wait_until_ready(groups, 0)
 }
 
-fn remove(groups: &Groups) -> Result<()> {
+pub(crate) fn remove(groups: &Groups) -> Result<()> {
     stdout_of(groups.cluster.run(&["model", "remove", "m"])?)?;
     groups.cluster.wait_for("the end of all engines", |_| engine_processes(&groups.cluster).is_empty())
 }

@@ -44,6 +44,16 @@ impl<'a> EngineFlags<'a> {
         self.has("--language-model-only")
     }
 
+    /// Returns whether an admin has connected the engine to other machines without HelixFlow, as with Ray or a KV connector.
+    pub(crate) fn reaches_other_machines(&self) -> bool {
+        let backends = ["--distributed-executor-backend", "--data-parallel-backend"];
+        let uses_ray = backends.into_iter().any(|flag| self.value(&[flag]) == Some("ray"));
+        let has_nodes = self.value(&["--nnodes"]).is_some_and(|nodes| nodes != "1");
+        let peers = ["--data-parallel-size-local", "--kv-transfer-config", "--disaggregation-mode"];
+
+        uses_ray || has_nodes || peers.into_iter().any(|flag| self.has(flag))
+    }
+
     pub(crate) fn number<T: FromStr>(&self, names: &[&str]) -> Option<T> {
         self.value(names)?.parse().ok()
     }

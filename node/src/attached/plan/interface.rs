@@ -1,4 +1,4 @@
-//! The network interface on which the engines of a group talk to each other.
+//! The network interface on which the workers of an engine talk to each other.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -13,6 +13,10 @@ pub(crate) struct Interface {
 }
 
 impl Interface {
+    pub(crate) fn loopback() -> Self {
+        Self { name: "lo".to_owned(), address: Ipv4Addr::LOCALHOST.into() }
+    }
+
     /// Returns the interface with this name. An IPv4 address is preferred, as NCCL does.
     pub(crate) fn named(name: &str) -> io::Result<Self> {
         let all = all()?;
@@ -95,7 +99,7 @@ mod tests {
 
     #[test]
     fn an_interface_is_found_by_its_name_or_by_its_route() -> io::Result<()> {
-        let loopback = Interface { name: "lo".to_owned(), address: Ipv4Addr::LOCALHOST.into() };
+        let loopback = Interface::loopback();
         assert_eq!(
             (Interface::named("lo")?, Interface::towards("localhost:1")?),
             (loopback.clone(), loopback)

@@ -97,6 +97,16 @@ pub(super) fn transfer(config: &EngineConfig, spec: &ModelSpec, address: SocketA
     })
 }
 
+/// Returns the variables that bind the sockets of an engine's workers. Without them, the workers of an engine on one machine would listen
+/// on its network address, without a key. Transfers and pulls have addresses of their own.
+fn network_variables(of_group: Option<&Interface>, flags: &EngineFlags<'_>) -> Vec<(String, String)> {
+    match of_group {
+        Some(interface) => interface.variables().into(),
+        None if flags.reaches_other_machines() => Vec::new(),
+        None => Interface::loopback().variables().into(),
+    }
+}
+
 /// Returns the plan, or the name of an unknown placeholder in the engine's command.
 pub(super) fn plan(
     config: &EngineConfig,
@@ -120,7 +130,7 @@ pub(super) fn plan(
     let arguments = arguments(config, spec, &shard.input, &values, resources.transfer, resources.offload)?;
     let features = (config.kind().variables)(spec, StartTimeout::ceiling(config.start_limit()));
     let interface = resources.place.interface.as_ref();
-    let network = interface.into_iter().flat_map(Interface::variables);
+    let network = network_variables(interface, &config.flags(spec));
     let member = interface.map(|_| format!("-rank{}", values.member)).unwrap_or_default();
 
     // The admin key also unlocks updates of the weights, so only an engine that needs it gets one.
@@ -132,6 +142,7 @@ pub(super) fn plan(
         has_admin_key: admin.is_some(),
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
         environment: network
+            .into_iter()
             .chain(features.into_iter().map(|(name, value)| (name.to_owned(), value)))
             .chain(resources.transfer.into_iter().flat_map(Transfer::variables))
             .chain(resources.offload.and_then(Offload::variable))
@@ -274,6 +285,34 @@ mod tests {
                 ("/models/my model".into(), format!("{engine}-moonshotai-Kimi-K2.5-awq"))
             );
         }
+    }
+
+    #[test]
+    fn an_engine_on_one_machine_is_held_to_loopback() {
+        for engine in ["vllm", "sglang"] {
+            let environment = shipped(engine, &kimi(), TemplateSupport::Full).environment;
+            let names = ["NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "VLLM_HOST_IP", "SGLANG_HOST_IP"];
+            assert_eq!(
+                names.map(|name| &environment[name]),
+                ["=lo", "lo", "127.0.0.1", "127.0.0.1"],
+                "{engine}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_engine_whose_own_flags_reach_other_machines_keeps_its_network() {
+        let is_held = |argument: &str| {
+            let mut spec = kimi();
+            spec.launch.engine_args = vec![argument.to_owned()];
+            shipped("vllm", &spec, TemplateSupport::Full).environment.contains_key("VLLM_HOST_IP")
+        };
+
+        assert!(!is_held("--distributed-executor-backend=ray"));
+        assert!(!is_held("--nnodes=2"));
+        assert!(!is_held("--kv-transfer-config={}"));
+        assert!(is_held("--distributed-executor-backend=mp"));
+        assert!(is_held("--nnodes=1"));
     }
 
     #[test]
