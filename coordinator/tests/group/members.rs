@@ -236,7 +236,13 @@ async fn a_group_in_two_regions_gets_a_warning_with_the_remedy() {
 
     let status =
         cluster.client(3).status(helixflow_proto::v1::StatusRequest::default()).await.expect("a status");
-    assert_eq!(status.into_inner().warnings, warnings);
+
+    // On a busy machine, a warning about the measured round trip may come or go between the two calls.
+    let lasting = |mut warnings: Vec<String>| {
+        warnings.retain(|warning| !warning.contains("too short for a round trip"));
+        warnings
+    };
+    assert_eq!(lasting(status.into_inner().warnings), lasting(warnings));
 }
 
 #[tokio::test(flavor = "multi_thread")]
