@@ -36,11 +36,11 @@ class MemoryCopier:
         return engines.CopyBatch(*(numpy.zeros(count, dtype=numpy.uint64) for _ in range(3)))
 
     def close(self) -> None:
-        """It holds nothing."""
+        """The copier has no resources to release."""
 
 
 class CpuRuntime:
-    """It has the capabilities of CUDA's runtime, so that vLLM lays its shared memory out as it does there."""
+    """A device runtime for the CPU. With CUDA's capabilities, vLLM lays its shared memory out as on a GPU."""
 
     capabilities = platforms.RuntimeCapabilities(cpu_offload=True, shared_region=True)
 

@@ -19,7 +19,7 @@ pub struct PublishedRun {
     pub cache_gib: f64,
 }
 
-/// Returns the runs.
+/// Returns the runs of vLLM whose KV cache has been published.
 #[must_use]
 pub fn published_runs() -> Vec<PublishedRun> {
     vec![
@@ -31,7 +31,7 @@ pub fn published_runs() -> Vec<PublishedRun> {
     ]
 }
 
-/// It has the dimensions of GLM-5.2, but an indexer in every layer.
+/// Returns GLM-5.1, which has the dimensions of GLM-5.2, but an indexer in every layer.
 fn glm_5_1() -> Family {
     let mut config = glm_5_2_config();
     config["indexer_types"] = json!(vec!["full"; 78]);
@@ -40,7 +40,7 @@ fn glm_5_1() -> Family {
     glm_5("zai-org/GLM-5.1-FP8", &config, 756_000 * MB, 78)
 }
 
-/// Its experts have 4 bits, and all else 16.
+/// Returns Kimi-K2-Thinking, whose experts have 4 bits and whose other weights have 16.
 fn kimi_k2_thinking() -> Family {
     let config = like_v3(json!({
         "model_type": "kimi_k2", "num_attention_heads": 64, "num_key_value_heads": 64, "max_position_embeddings": 262_144,

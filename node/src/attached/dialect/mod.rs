@@ -139,6 +139,31 @@ pub(super) struct ChoiceRequest<'a> {
     pub(super) echo: bool,
 }
 
+impl<'a> ChoiceRequest<'a> {
+    /// Returns a request that is sent only to have its prompt processed, so it generates a single token.
+    pub(super) const fn for_one_token(
+        model: &'a str,
+        prompt_tokens: usize,
+        priority: Priority,
+        sampling: &'a Sampling,
+        salt: CacheSalt,
+    ) -> Self {
+        Self {
+            model,
+            prompt_tokens,
+            priority,
+            sampling,
+            max_tokens: 1,
+            seed: None,
+            ends: &[],
+            salt,
+            allowed: &[],
+            schema: None,
+            echo: false,
+        }
+    }
+}
+
 /// The flags by which vLLM and SGLang are told their parsers.
 pub(super) const PARSER_FLAGS: [&str; 2] = ["--tool-call-parser", "--reasoning-parser"];
 

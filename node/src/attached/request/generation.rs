@@ -91,19 +91,16 @@ impl Calls {
         request: &Arc<BackendRequest>,
         alternatives: u32,
     ) -> Result<Vec<SampledToken>, EngineError> {
-        let body = (self.api.body)(&ChoiceRequest {
-            model: &self.model,
-            prompt_tokens: request.prompt.len(),
-            priority: request.priority,
-            sampling: &Sampling { logprobs: Some(alternatives), ..Sampling::default() },
-            max_tokens: 1,
-            seed: None,
-            ends: &[],
-            salt: request.salt(),
-            schema: None,
-            allowed: &[],
-            echo: true,
-        });
+        let sampling = Sampling { logprobs: Some(alternatives), ..Sampling::default() };
+        let choice = ChoiceRequest::for_one_token(
+            &self.model,
+            request.prompt.len(),
+            request.priority,
+            &sampling,
+            request.salt(),
+        );
+        let body = (self.api.body)(&ChoiceRequest { echo: true, ..choice });
+
         let first = self.open(body, EngineInput::Tokens(&[&request.prompt])).await?.next().await?;
         self.traffic.count_token();
 

@@ -118,19 +118,9 @@ impl Calls {
         let _timing = self.decode_watch.begin(added.end, 1);
 
         let prefix = request.prompt.get(..added.end as usize).unwrap_or_default();
-        let choice = ChoiceRequest {
-            model: &self.model,
-            prompt_tokens: prefix.len(),
-            priority: Priority::Low,
-            sampling: &Sampling::default(),
-            max_tokens: 1,
-            seed: None,
-            ends: &[],
-            salt: request.salt(),
-            schema: None,
-            allowed: &[],
-            echo: false,
-        };
+        let sampling = Sampling::default();
+        let choice =
+            ChoiceRequest::for_one_token(&self.model, prefix.len(), Priority::Low, &sampling, request.salt());
 
         let cached = match &request.chat {
             Some(chat) => {

@@ -36,19 +36,9 @@ impl Calls {
     }
 
     async fn send_one_token(&self, members: Value, request: &BackendRequest) -> Result<(), EngineError> {
-        let body = (self.api.body)(&ChoiceRequest {
-            model: &self.model,
-            prompt_tokens: 1,
-            priority: Priority::High,
-            sampling: &Sampling::default(),
-            max_tokens: 1,
-            seed: None,
-            ends: &[],
-            salt: request.salt(),
-            schema: None,
-            allowed: &[],
-            echo: false,
-        });
+        let sampling = Sampling::default();
+        let choice = ChoiceRequest::for_one_token(&self.model, 1, Priority::High, &sampling, request.salt());
+        let body = (self.api.body)(&choice);
 
         let mut events =
             self.send(with_members(body, members), EngineInput::Tokens(&[&[TokenId(0)]])).await?;
