@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 22] = [
+const FILES: [&str; 24] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -27,6 +27,8 @@ const FILES: [&str; 22] = [
     "helixflow/v1/responses.proto",
     "helixflow/v1/batches.proto",
     "helixflow/v1/console.proto",
+    "helixflow/v1/explanations.proto",
+    "helixflow/v1/engine_network.proto",
     "inference/open_inference.proto",
 ];
 

@@ -13,8 +13,7 @@ use helixflow_env::{Env, Randomness};
 use helixflow_gateway::quotas::{Quotas, RedisCounters};
 use helixflow_gateway::telemetry::Telemetry;
 use helixflow_gateway::{
-    ActiveRequests, Batches, ConsoleRouters, Gateway, GatewayCache, GatewaySetup, RecentConversations,
-    ResponseStore,
+    ActiveRequests, Batches, Gateway, GatewayCache, GatewaySetup, RecentConversations, ResponseStore,
 };
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
@@ -282,8 +281,14 @@ impl Tasks {
     fn find_client(&mut self) -> FindClient {
         let cluster = self.config.cluster.clone();
         let issuers = self.config.issuers.clone();
-        let access =
-            Arc::new(Access::new(cluster, self.config.id, self.env.clone(), self.raft.state(), issuers));
+        let access = Arc::new(Access::new(
+            cluster,
+            self.config.id,
+            self.env.clone(),
+            self.raft.state(),
+            issuers,
+            self.config.console.clone(),
+        ));
         self.run_until_stopped(Arc::clone(&access).keep_current());
         Arc::new(move |secret| access.find(secret))
     }
@@ -300,13 +305,15 @@ impl Tasks {
         gateway: &Gateway,
         find_client: &FindClient,
         cluster: &Routes,
-        console: &ConsoleRouters,
+        console: Arc<Console>,
     ) {
+        let on_refusal = both(console.on_refusal(), gateway.on_refusal());
+        let console = console.routers(cluster.clone());
         let cors = self.config.cors.clone().unwrap_or_default();
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context = context_layer(Trust::Clients, Arc::clone(&self.env.random));
-            let context = context.with_keys(Arc::clone(find_client)).on_refusal(gateway.on_refusal());
+            let context = context.with_keys(Arc::clone(find_client)).on_refusal(Arc::clone(&on_refusal));
             let leaving = self.steps.stop.clone();
             let server = gateway.serve_http(
                 thread,
@@ -384,8 +391,7 @@ impl Tasks {
 
         let find_client = self.find_client();
         if let Some(api) = api {
-            let console = console.routers(other_routes.clone());
-            self.serve_api(api, runtimes, &gateway, &find_client, &other_routes, &console);
+            self.serve_api(api, runtimes, &gateway, &find_client, &other_routes, console);
         }
 
         let gauges = Gauges {
@@ -485,6 +491,7 @@ impl Tasks {
             auditor: Arc::clone(auditor),
             usage: Arc::clone(&stores.usage),
             history: Arc::default(),
+            change_rates: parking_lot::Mutex::default(),
             address: address.to_owned(),
             api_port: api.map(|port| port.local_addr().port()),
             stop: self.steps.stop.clone(),
@@ -694,7 +701,8 @@ impl Tasks {
             leader_plan.clone(),
             problems,
             self.steps.stop.clone(),
-        );
+        )
+        .with_mapped_tenants(self.config.console.mapped_tenants());
 
         let deployments = cluster::Deployments {
             plan: leader_plan.clone(),

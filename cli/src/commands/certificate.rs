@@ -12,6 +12,7 @@ use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_model::Role;
 use helixflow_proto::convert::role;
+use helixflow_proto::v1::RevocationReport;
 use helixflow_records::entry::OK;
 use serde_json::Value;
 
@@ -19,7 +20,7 @@ use crate::commands::records::visit_actions;
 use crate::context::admin_recovery::{DEFAULT_CONFIG, LocalCoordinator, user_name};
 use crate::context::endpoint::Target;
 use crate::context::operator::OperatorFolder;
-use crate::output::terminal;
+use crate::output::{revocation, terminal};
 
 /// Subcommands of `certificate`.
 #[derive(Debug, clap::Subcommand)]
@@ -83,7 +84,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Revoke { role, name, target } => {
             let connection = target.open()?;
-            connection.wait(connection.client.revoke_certificates(role, &name))?;
+            let report = connection.wait(connection.client.revoke_certificates_with_report(role, &name))?;
 
             if role == Role::Operator {
                 check_admin_exists(&name, &target)?;
@@ -91,10 +92,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 
             terminal::line(format_args!("the certificates of {role} {name} are revoked"))?;
             if role == Role::Operator {
-                terminal::line(
-                    "join tokens and API keys created by this admin stay valid: see `helixflow token list` and `helixflow \
-                     key list`",
-                )?;
+                describe_revoked_admin(report.as_ref())?;
             }
         }
         Command::Authorities { target } => {
@@ -131,6 +129,21 @@ fn recover(config: &Path, name: &str) -> anyhow::Result<()> {
     terminal::line(format_args!(
         "you are now the admin {name} of cluster {cluster}: see `helixflow status`\n{saved}"
     ))
+}
+
+fn describe_revoked_admin(report: Option<&RevocationReport>) -> anyhow::Result<()> {
+    let Some(report) = report else {
+        return terminal::line(
+            "the sign-ins, join tokens and API keys of this admin stay valid: see `helixflow console list`, `helixflow token list` and \
+             `helixflow key list`",
+        );
+    };
+
+    terminal::line(revocation::ended(report))?;
+    revocation::remaining(report)
+        .into_iter()
+        .chain(revocation::unattributed(report))
+        .try_for_each(terminal::line)
 }
 
 /// Reports a mistyped name. The cluster keeps no list of admins, so only the audit log knows them.

@@ -8,7 +8,7 @@ use helixflow_proto::v1::{CreateSignInLinkRequest, PersonSummary};
 use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::context::http_api::parse_url;
-use crate::output::terminal;
+use crate::output::{revocation, terminal};
 
 /// Options of `console`.
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,7 @@ enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Sign a person out everywhere, and revoke their keys
+    /// Sign a person out everywhere, revoke their keys, and cancel their batches
     Revoke {
         /// Name of the person, as shown by `helixflow console list`
         name: String,
@@ -55,6 +55,7 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
     match command {
         None => {
             let connection = target.open()?;
+            let invites_admin = name.is_some() && role == "admin";
             let request = CreateSignInLinkRequest {
                 name: name.unwrap_or_default(),
                 tenant: tenant.to_string(),
@@ -64,6 +65,12 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
             let link = connection
                 .wait(connection.client.create_sign_in_link(request))
                 .map_err(with_upgrade_advice)?;
+
+            if invites_admin {
+                terminal::message(
+                    "An admin can change and remove models. To invite a member, add --role member.",
+                );
+            }
             terminal::message(format_args!(
                 "Open this within five minutes to sign in as {} ({role}, tenant {tenant}):",
                 link.name
@@ -74,14 +81,41 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
             let connection = target.open()?;
             list(connection.wait(connection.client.people()).map_err(with_upgrade_advice)?, json)?;
         }
-        Some(Command::Revoke { name, target }) => {
-            let connection = target.open()?;
-            connection.wait(connection.client.revoke_person(name.clone())).map_err(with_upgrade_advice)?;
-            terminal::line(format_args!("{name} is signed out, and has no keys any more"))?;
-        }
+        Some(Command::Revoke { name, target }) => revoke(&name, &target)?,
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+fn revoke(name: &str, target: &Target) -> anyhow::Result<()> {
+    let connection = target.open()?;
+    let revoked = connection.wait(connection.client.revoke_person_with_report(name.to_owned()));
+    let report = revoked.map_err(with_upgrade_advice)?;
+
+    terminal::line(format_args!("{name} is signed out, and has no keys any more"))?;
+    let Some(report) = report else { return Ok(()) };
+
+    terminal::line(revocation::ended(&report))?;
+    revocation::remaining(&report).into_iter().try_for_each(terminal::line)?;
+
+    if report.has_certificate {
+        terminal::message(format_args!(
+            "warning: {name} has used an admin's certificate, and can sign in with it again: run `helixflow certificate revoke operator {name}`"
+        ));
+    }
+
+    // A second account with the same address has a suffix, and may be the one that was meant.
+    let namesake = format!("{} (", name.to_ascii_lowercase());
+    for person in connection.wait(connection.client.people())? {
+        if person.name.to_ascii_lowercase().starts_with(&namesake) {
+            terminal::message(format_args!(
+                "warning: {} is another account, and is not revoked",
+                terminal::escape(&person.name)
+            ));
+        }
+    }
+
+    Ok(())
 }
 
 fn list(people: Vec<PersonSummary>, as_json: bool) -> anyhow::Result<()> {

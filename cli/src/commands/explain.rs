@@ -31,8 +31,8 @@ pub(crate) struct Args {
 /// What the coordinators know of a request.
 #[derive(Default)]
 struct Answers {
-    /// By coordinator; several if the stream has moved from one to another.
-    found: Vec<(u64, ExplainResponse)>,
+    /// By coordinator; several if the stream has moved from one to another. A client is not told the coordinator.
+    found: Vec<(Option<u64>, ExplainResponse)>,
     silent: Vec<String>,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     if args.json {
-        let answer = |(coordinator, answer): &(u64, ExplainResponse)| {
+        let answer = |(coordinator, answer): &(Option<u64>, ExplainResponse)| {
             let step = |step: &helixflow_proto::v1::RequestStep| json!({ "after_micros": step.after_micros, "text": step.text });
             let steps: Vec<_> = answer.steps.iter().map(step).collect();
             json!({ "coordinator": coordinator, "model": answer.model, "steps": steps })
@@ -63,7 +63,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     for (coordinator, ExplainResponse { model, steps }) in found {
-        terminal::line(format_args!("request {} for {model} at coordinator-{coordinator}", args.request_id))?;
+        let place = coordinator.map(|id| format!(" at coordinator-{id}")).unwrap_or_default();
+        terminal::line(format_args!("request {} for {model}{place}", args.request_id))?;
         for step in steps {
             terminal::line(format_args!("{:>10.1} ms  {}", step.after_micros as f64 / 1000.0, step.text))?;
         }
@@ -74,7 +75,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Asks every coordinator at the same time.
 async fn ask(connection: &ClusterConnection, args: &Args) -> anyhow::Result<Answers> {
-    let status = connection.client.status().await?;
+    let status = match connection.client.status().await {
+        Err(error) if has_reason(&error, Reason::NotAllowed) => return ask_as_client(connection, args).await,
+        status => status?,
+    };
+
     let options = ClientOptions { timeout: Some(args.target.timeout().unwrap_or(ANSWER_TIMEOUT)) };
     let mut asked = JoinSet::new();
     for member in status.coordinators.into_iter().filter_map(|coordinator| coordinator.member) {
@@ -87,8 +92,8 @@ async fn ask(connection: &ClusterConnection, args: &Args) -> anyhow::Result<Answ
     let mut answers = Answers::default();
     while let Some(answer) = asked.join_next().await {
         match answer? {
-            (id, Ok(found)) => answers.found.push((id, found)),
-            (_, Err(error)) if is_unknown(&error) => {}
+            (id, Ok(found)) => answers.found.push((Some(id), found)),
+            (_, Err(error)) if has_reason(&error, Reason::UnknownRequest) => {}
             (id, Err(_)) => answers.silent.push(format!("coordinator-{id}")),
         }
     }
@@ -97,7 +102,15 @@ async fn ask(connection: &ClusterConnection, args: &Args) -> anyhow::Result<Answ
     Ok(answers)
 }
 
-fn is_unknown(error: &ClientError) -> bool {
-    let reason = error.status().and_then(Reason::of);
-    reason.as_deref() == Some(Reason::UnknownRequest.as_str())
+/// A client may not list the coordinators, so the one that it calls asks the others.
+async fn ask_as_client(connection: &ClusterConnection, args: &Args) -> anyhow::Result<Answers> {
+    match connection.client.explain(&args.request_id).await {
+        Ok(found) => Ok(Answers { found: vec![(None, found)], silent: Vec::new() }),
+        Err(error) if has_reason(&error, Reason::UnknownRequest) => Ok(Answers::default()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn has_reason(error: &ClientError, reason: Reason) -> bool {
+    error.status().and_then(Reason::of).as_deref() == Some(reason.as_str())
 }

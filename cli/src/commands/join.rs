@@ -1,5 +1,6 @@
 //! `helixflow join`: joins this machine or user to a cluster, by exchanging a join token for an mTLS certificate.
 
+use std::io::{self, BufRead, Read};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
@@ -31,7 +32,7 @@ pub(crate) struct Args {
     /// gRPC address of a coordinator, or srv://NAME or consul://SERVICE
     #[arg(value_name = "HOST:PORT", value_parser = parse_endpoint)]
     coordinator: String,
-    /// Join token
+    /// Join token, or - to read it from standard input, where other users of the machine cannot see it
     #[arg(long, env = "HELIXFLOW_JOIN_TOKEN", hide_env_values = true)]
     token: String,
     /// Region of this machine [default: the token's region]
@@ -57,6 +58,8 @@ pub(crate) struct Args {
 
 /// The length of the secret and of each fingerprint in a token.
 const PART_DIGITS: usize = 32;
+/// How much of standard input is read for a token: far more than one with four CAs has.
+const MAX_TOKEN_BYTES: u64 = 4096;
 
 /// A token: the role, the secret, and the fingerprints of the cluster's certificate authorities.
 struct Token {
@@ -66,6 +69,20 @@ struct Token {
 }
 
 impl Token {
+    fn read(argument: &str) -> anyhow::Result<Self> {
+        if argument != "-" {
+            return Self::parse(argument);
+        }
+
+        let mut line = String::new();
+        io::stdin()
+            .lock()
+            .take(MAX_TOKEN_BYTES)
+            .read_line(&mut line)
+            .context("reading the token from standard input")?;
+        Self::parse(&line)
+    }
+
     fn parse(text: &str) -> anyhow::Result<Self> {
         // A terminal may have broken the line.
         let text: String = text.split_whitespace().collect();
@@ -89,7 +106,7 @@ impl Token {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
-    let token = Token::parse(&args.token)?;
+    let token = Token::read(&args.token)?;
     let is_operator = token.role == Role::Operator;
     if is_operator && (args.machine.is_given() || args.region.is_some() || args.install) {
         bail!("the token is for an admin: omit --dir, --advertise, --port, --region and --install");

@@ -154,9 +154,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Quota { tenant, holder, limits, cached_token_percent, target } => {
             let connection = target.open()?;
             let known = connection.wait(connection.client.tenants())?;
-            let Some(known) = known.into_iter().find(|listed| listed.tenant == tenant.as_str()) else {
-                anyhow::bail!("{tenant} does not exist: `helixflow key create {tenant}` creates it");
-            };
+            let known = known.into_iter().find(|listed| listed.tenant == tenant.as_str());
+            let exists = known.is_some();
+            let known = known.unwrap_or_default();
 
             let mut quotas = known.quotas.unwrap_or_default();
             let quota = match holder {
@@ -168,14 +168,35 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             if limits.apply_to(quota.get_or_insert_default()) || cached_token_percent.is_some() {
                 quotas.cached_token_percent = cached_token_percent.or(quotas.cached_token_percent);
                 let request = SetQuotasRequest { tenant: tenant.to_string(), quotas: Some(quotas) };
+
+                // The coordinator creates a tenant that a group is mapped to, and refuses any other that does not exist.
                 connection.wait(connection.client.set_quotas(request))?;
+            } else if !exists {
+                anyhow::bail!("{tenant} does not exist: `helixflow key create {tenant}` creates it");
             }
 
             terminal::line(format_args!("{tenant}: {}", describe(Some(&quotas), known.tokens_this_month)))?;
+            if limits_only_keys(&quotas) {
+                terminal::message(
+                    "warning: people who sign in to the console create their own keys, each with a fresh limit: to limit them, set the same \
+                     --for each-user",
+                );
+            }
         }
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether each key has a limit that each user lacks, so that a person gets round it with another key.
+fn limits_only_keys(quotas: &TenantQuotas) -> bool {
+    let key = quotas.each_key.unwrap_or_default();
+    let user = quotas.each_user.unwrap_or_default();
+
+    (key.requests_per_minute.is_some() && user.requests_per_minute.is_none())
+        || (key.tokens_per_minute.is_some() && user.tokens_per_minute.is_none())
+        || (key.concurrent_requests.is_some() && user.concurrent_requests.is_none())
+        || (key.tokens_per_month.is_some() && user.tokens_per_month.is_none())
 }
 
 /// Keeps the restrictions that no option names.

@@ -10,6 +10,8 @@ coordinator:
   - /helixflow.v1.ClusterService/Status
   - /helixflow.v1.ComplianceService/Inspect
   - /helixflow.v1.DigestService/*
+  - /helixflow.v1.EngineNetworkService/ListNetworkedEngines
+  - /helixflow.v1.ExplanationService/*
   - /helixflow.v1.IdentityService/WatchTrust
   - /helixflow.v1.InferenceService/*
   - /helixflow.v1.OperationsService/DescribeHealth
@@ -26,6 +28,7 @@ node:
   - /grpc.reflection.v1alpha.ServerReflection/*
   - /helixflow.v1.ClusterService/JoinNode
   - /helixflow.v1.ClusterService/WatchNode
+  - /helixflow.v1.EngineNetworkService/ListAddresses
   - /helixflow.v1.IdentityService/WatchTrust
   - /helixflow.v1.OperationsService/ListUnreadyModels
   - /helixflow.v1.TelemetryService/*

@@ -56,6 +56,7 @@ use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServ
 use helixflow_proto::v1::batch_part_service_server::BatchPartServiceServer;
 use helixflow_proto::v1::batch_service_server::BatchServiceServer;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_proto::v1::explanation_service_server::ExplanationServiceServer;
 use helixflow_proto::v1::inference_service_server::InferenceServiceServer;
 use helixflow_proto::v1::response_service_server::ResponseServiceServer;
 use helixflow_records::Recorder;
@@ -67,7 +68,7 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Error as ReflectionError;
 use tower::ServiceBuilder;
-use tower::util::MapResponseLayer;
+use tower::util::{MapRequestLayer, MapResponseLayer};
 
 use admission::quotas::Quotas;
 use admission::ticket::Ticket;
@@ -77,6 +78,7 @@ use api::grpc::forward::Forwarder;
 use api::grpc::health::{self, HealthService, statuses};
 use api::grpc::routes::GatewayRoutes;
 use api::grpc::{reflection, server};
+use api::http::connection::{HttpConnection, name_caller};
 use api::http::stored_responses::{ResponseFinder, ResponseGrpcService};
 use api::http::{HttpApi, translate_refusal, unread_body};
 use api::open_inference::OpenInference;
@@ -90,6 +92,7 @@ use handover::Handovers;
 use inference::Inference;
 use nodes::catch_up::CatchUp;
 use nodes::channels::Channels;
+use nodes::explanations::PeerExplanations;
 use nodes::snapshot::{CurrentSnapshot, Snapshot};
 use nodes::table;
 use nodes::telemetry::NodeReports;
@@ -269,7 +272,12 @@ impl Gateway {
     fn add_to(&self, routes: Routes, thread: usize) -> Result<GatewayRoutes, ReflectionError> {
         let GatewaySetup { env, stop, .. } = &self.setup;
         let dispatch = Arc::new(self.dispatch.on_thread(thread));
-        let inference = Inference::new(Arc::clone(&dispatch), env.clone());
+        let peers = PeerExplanations::new(
+            self.setup.conversations.coordinator,
+            env.clone(),
+            self.setup.hello.clone(),
+        );
+        let inference = Inference::new(Arc::clone(&dispatch), env.clone()).with_peers(peers);
         let current = Arc::clone(&self.current);
         let health = self.health.subscribe();
         let open = OpenInference::new(inference.clone(), current, health, stop.clone());
@@ -287,6 +295,7 @@ impl Gateway {
             .add_service(Forwarder(dispatch))
             .add_service(BatchServiceServer::new(batches).accept_compressed(Gzip).accept_compressed(Deflate))
             .add_service(parts)
+            .add_service(ExplanationServiceServer::new(inference.clone()))
             .add_service(ResponseServiceServer::new(ResponseGrpcService(Arc::clone(&self.setup.responses))))
             .add_service(HealthServer::new(HealthService::new(self.health.subscribe())));
         let others = if self.setup.reflection { reflection::add_to(routes)? } else { routes };
@@ -333,8 +342,10 @@ impl Gateway {
         };
 
         let router = self.http_api(thread, cluster).router(cors, console.page).merge(console.api);
+        let incoming = futures::TryStreamExt::map_ok(incoming, HttpConnection);
         let server = grpc::server()
             .accept_http1(true)
+            .layer(MapRequestLayer::new(name_caller))
             .layer(MapResponseLayer::new(announce_close))
             .layer(tower::layer::layer_fn(unread_body::DiscardUnread))
             .layer(cors.layer())

@@ -7,7 +7,8 @@
 //! [`capacity`] forecasts how many people fit into the caches; [`attempts`] decides when a request is given up; [`handover`] records handovers;
 //! [`replica_checks`] finds replicas that answer wrongly or slowly; [`problems`] lists what an admin should mend;
 //! [`heat`] selects the thermal changes to record; [`routing`]
-//! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
+//! picks a replica for a request; [`quotas`] limits who may send how many;
+//! [`change_rate`] limits the changes of members. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
 //! simulation.
 
@@ -16,6 +17,7 @@ pub mod attempts;
 pub mod autoscale;
 pub mod batch;
 pub mod capacity;
+pub mod change_rate;
 pub mod check;
 pub mod deployment_edit;
 pub mod deployment_setup;

@@ -10,6 +10,9 @@ pub const CANCELLED: &str = "cancelled";
 /// The outcome of what still runs, or ran when its coordinator died.
 pub const UNFINISHED: &str = "unfinished";
 
+/// The operator of a member's actions in the console. Those have files of their own.
+pub const MEMBER: &str = "a member";
+
 /// Hashes parts so that no byte can move from one to the next.
 pub fn digest(parts: &[&[u8]]) -> u128 {
     let mut hash = Context::new(&SHA256);

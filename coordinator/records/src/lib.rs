@@ -51,6 +51,10 @@ use segments::SEGMENT_LIFE;
 const KINDS: [RecordKind; 2] = [RecordKind::Usage, RecordKind::Audit];
 /// Refusals get this part of the space that the other records have.
 const REFUSALS_DIVISOR: u64 = 8;
+/// The actions of members get this part of the space that those of admins have.
+const MEMBERS_DIVISOR: u64 = 2;
+/// The folder with the actions of members.
+const MEMBERS_FOLDER: &str = "audit-members";
 /// No request runs for so long after its tenant was erased.
 const ERASURE_MEMORY_MS: i64 = 24 * 60 * 60 * 1000;
 /// The most entries that wait for another process: as many as wait for a disk.
@@ -81,6 +85,8 @@ struct Logs {
     imports: PathBuf,
     usage: LogPair,
     audit: LogPair,
+    /// What members do with their own accounts. In files of their own, they displace no action of an admin.
+    members: RecordLog,
     /// When tenants were erased: their requests that still ran are recorded without names.
     erased: RwLock<BTreeMap<String, i64>>,
     /// Present while another process has the files.
@@ -121,6 +127,7 @@ impl Recorder {
         let folder = data_dir.join("records");
         let max_bytes = u64::from(config.max_mib) << 20;
         let [usage, audit] = KINDS.map(|kind| LogPair::new(&env, &folder, kind, max_bytes));
+        let members = RecordLog::new(env.clone(), folder.join(MEMBERS_FOLDER), max_bytes / MEMBERS_DIVISOR);
         let imports = folder.join("imported");
         let erased = RwLock::default();
         let successor = RwLock::default();
@@ -132,6 +139,7 @@ impl Recorder {
             imports,
             usage,
             audit,
+            members,
             erased,
             successor,
         })))
@@ -223,8 +231,12 @@ impl Recorder {
     /// Reads entries from this coordinator's files. The stream blocks its thread.
     pub fn read_files(&self, request: &ReadRecordsRequest) -> Entries {
         let LogPair { accepted, refused } = self.0.of(request.kind());
+        let members = (request.kind() == RecordKind::Audit).then_some(&self.0.members);
+        let own: Vec<&RecordLog> = [accepted, refused].into_iter().chain(members).collect();
+
+        // The loss of a member's older actions must not make every look at the admins' actions fail. The check of compliance finds it.
         let mut problems = accepted.segments().describe_losses(request.since_unix_ms, request.until_unix_ms);
-        if accepted.is_stalled() || refused.is_stalled() {
+        if own.iter().any(|log| log.is_stalled()) {
             problems.push("the latest records wait in memory: free disk space, or check the disk".to_owned());
         }
 
@@ -232,7 +244,7 @@ impl Recorder {
             problems.push(format!("{} cannot be read: {error}", self.0.imports.display()));
             Vec::new()
         });
-        let logs = [accepted, refused].into_iter().chain(&imported);
+        let logs = own.into_iter().chain(&imported);
         let sources = logs.map(|log| log.segments().read(request.since_unix_ms)).collect();
 
         let request = request.clone();
@@ -271,10 +283,13 @@ impl Recorder {
     pub fn describe_files(&self) -> io::Result<(Option<i64>, bool)> {
         let lists: io::Result<Vec<_>> = self.0.all().into_iter().map(|log| log.segments().list()).collect();
         let oldest = lists?.iter().filter_map(|segments| Some(segments.first()?.0)).min();
-        Ok((
-            oldest,
-            self.0.usage.accepted.segments().is_full()? || self.0.audit.accepted.segments().is_full()?,
-        ))
+
+        let mut is_full = false;
+        for log in [&self.0.usage.accepted, &self.0.audit.accepted, &self.0.members] {
+            is_full |= log.segments().is_full()?;
+        }
+
+        Ok((oldest, is_full))
     }
 
     /// Reads entries from each database. All are needed, since that of a restricted tenant is not in every region.
@@ -301,17 +316,33 @@ impl Logs {
         }
 
         let LogPair { accepted, refused } = self.of(entry.kind());
-        if is_refusal { refused.append(entry) } else { accepted.append(entry) }
+        if is_refusal {
+            refused.append(entry)
+        } else if entry.operator == entry::MEMBER {
+            self.members.append(entry)
+        } else {
+            accepted.append(entry)
+        }
     }
 
     /// Returns the imported logs of these kinds. They have no writer and no size limit.
     fn imported(&self, kinds: &[RecordKind]) -> io::Result<Vec<RecordLog>> {
         let folders =
             if self.env.disk.exists(&self.imports) { self.env.disk.list(&self.imports)? } else { Vec::new() };
-        let pairs = folders
-            .iter()
-            .flat_map(|folder| kinds.iter().map(|kind| LogPair::new(&self.env, folder, *kind, u64::MAX)));
-        Ok(pairs.flat_map(|pair| [pair.accepted, pair.refused]).collect())
+
+        let mut logs = Vec::new();
+        for folder in &folders {
+            for kind in kinds {
+                let LogPair { accepted, refused } = LogPair::new(&self.env, folder, *kind, u64::MAX);
+                logs.extend([accepted, refused]);
+            }
+
+            if kinds.contains(&RecordKind::Audit) {
+                logs.push(RecordLog::new(self.env.clone(), folder.join(MEMBERS_FOLDER), u64::MAX));
+            }
+        }
+
+        Ok(logs)
     }
 
     async fn expire_imported(&self) {
@@ -324,8 +355,8 @@ impl Logs {
         }
     }
 
-    const fn all(&self) -> [&RecordLog; 4] {
-        [&self.audit.accepted, &self.usage.accepted, &self.audit.refused, &self.usage.refused]
+    const fn all(&self) -> [&RecordLog; 5] {
+        [&self.audit.accepted, &self.usage.accepted, &self.members, &self.audit.refused, &self.usage.refused]
     }
 
     const fn of(&self, kind: RecordKind) -> &LogPair {

@@ -32,7 +32,7 @@ pub(crate) use issuers::{PublicKeys, is_loopback, secure_url};
 pub(crate) use signature::install as install_signatures;
 
 use crate::certificates::digest_of;
-use crate::console::SIGN_IN_PREFIX;
+use crate::console::{ConsoleConfig, SIGN_IN_PREFIX};
 
 /// How long an unknown sign-in may take to be replicated from the coordinator that has begun it.
 const REPLICATION_WAIT: Duration = Duration::from_secs(1);
@@ -100,6 +100,8 @@ pub(crate) struct Access {
     env: Env,
     state: watch::Receiver<Arc<ClusterState>>,
     issuers: Vec<KnownIssuer>,
+    /// Decides whether a sign-in is still entitled to its tenant.
+    console: Arc<ConsoleConfig>,
     /// The public halves of this cluster's signing keys.
     own_keys: Mutex<Vec<(Epoch, DecodingKey)>>,
 }
@@ -111,10 +113,19 @@ impl Access {
         env: Env,
         state: watch::Receiver<Arc<ClusterState>>,
         issuers: Vec<TokenIssuer>,
+        console: ConsoleConfig,
     ) -> Self {
         install_signatures();
         let issuers = issuers.into_iter().map(KnownIssuer::new).collect();
-        Self { cluster, coordinator, env, state, issuers, own_keys: Mutex::default() }
+        Self {
+            cluster,
+            coordinator,
+            env,
+            state,
+            issuers,
+            console: Arc::new(console),
+            own_keys: Mutex::default(),
+        }
     }
 
     /// Keeps the keys of other issuers current.
@@ -182,8 +193,9 @@ impl Access {
     fn find_sign_in(&self, digest: KeyDigest) -> Credential {
         let now = self.now();
         let mut states = self.state.clone();
+        let console = Arc::clone(&self.console);
         let holder = move |state: &ClusterState| {
-            let Person { name, tenant, .. } = state.valid_sign_in(digest, now)?.person.clone();
+            let Person { name, tenant, .. } = console.present_person(state.valid_sign_in(digest, now)?)?;
             Some(ClientIdentity {
                 max_priority: state.max_priority(&tenant),
                 tenant,

@@ -127,7 +127,8 @@ impl TestAccess {
         state.apply(1, Command::Bootstrap { cluster: cluster.clone(), incarnation: Incarnation(1) });
 
         let (state, watched) = watch::channel(Arc::new(state));
-        let access = Arc::new(Access::new(cluster, US, env.clone(), watched, vec![issuer]));
+        let access =
+            Arc::new(Access::new(cluster, US, env.clone(), watched, vec![issuer], ConsoleConfig::default()));
         let keeper = tokio::spawn(Arc::clone(&access).keep_current());
         Self { access, env, state, _keeper: keeper }
     }

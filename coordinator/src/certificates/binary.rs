@@ -1,11 +1,12 @@
 //! The coordinator's own binary, which a machine with a join token downloads from the gRPC port.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_LENGTH;
+use axum::http::header::{CONTENT_LENGTH, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use helixflow_env::Disk;
@@ -16,7 +17,8 @@ use object::elf::{FileHeader64, VER_FLG_WEAK};
 use object::read::elf::FileHeader;
 use ring::digest::{SHA256, digest};
 use tokio::io::AsyncReadExt;
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex, OnceCell, Semaphore};
+use tokio::time::sleep;
 use tonic::Status;
 
 use super::{Service, digest_of};
@@ -24,6 +26,13 @@ use super::{Service, digest_of};
 /// The running binary, also after an upgrade has replaced its file.
 const FILE: &str = "/proc/self/exe";
 const CHUNK_BYTES: usize = 256 << 10;
+/// The pause between two chunks of all downloads together. The threads that relay tokens encrypt them, and need a small part of this
+/// time for one.
+const CHUNK_PAUSE: Duration = Duration::from_millis(1);
+/// The downloads take turns at each chunk, so a slow machine holds up no other.
+static CHUNK_TURN: Mutex<()> = Mutex::const_new(());
+/// The downloads that may run at once. Each has an open file and a few chunks in memory.
+static DOWNLOADS: Semaphore = Semaphore::const_new(32);
 
 /// Returns the path of the download for the secret of a join token. The path has only the secret's hash, which cannot be used to join:
 /// the new machine cannot verify the server yet.
@@ -90,14 +99,50 @@ pub(super) async fn download(State(service): State<Arc<Service>>, Path(hash): Pa
         return (StatusCode::FORBIDDEN, "the join token is used up, expired or revoked\n").into_response();
     }
 
+    let Ok(place) = DOWNLOADS.try_acquire() else {
+        let advice = "too many machines download the binary: try again\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, 10)], advice).into_response();
+    };
+
     let opened = async {
         let file = tokio::fs::File::open(FILE).await?;
         std::io::Result::Ok((file.metadata().await?.len(), file))
     };
     let Ok((length, file)) = opened.await else { return StatusCode::INTERNAL_SERVER_ERROR.into_response() };
-    let chunks = futures::stream::try_unfold(file, async |mut file| {
+
+    let chunks = futures::stream::try_unfold((file, place), async |(mut file, place)| {
+        wait_for_turn().await;
+
+        // tokio reads a file on another thread.
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-        std::io::Result::Ok((file.read_buf(&mut chunk).await? > 0).then(|| (chunk.freeze(), file)))
+        let length = file.read_buf(&mut chunk).await?;
+        std::io::Result::Ok((length > 0).then(|| (chunk.freeze(), (file, place))))
     });
     ([(CONTENT_LENGTH, length)], Body::from_stream(chunks)).into_response()
+}
+
+async fn wait_for_turn() {
+    // A task of its own releases the turn in time, even if the download is no longer polled because its machine reads nothing.
+    let pause = tokio::spawn(async {
+        let _turn = CHUNK_TURN.lock().await;
+        sleep(CHUNK_PAUSE).await;
+    });
+    let _ = pause.await;
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn all_downloads_share_one_pace() {
+        let began = Instant::now();
+
+        join_all((0..8).map(|_| wait_for_turn())).await;
+
+        assert!(began.elapsed() >= 8 * CHUNK_PAUSE, "chunks were sent side by side on the simulated clock");
+    }
 }

@@ -26,7 +26,7 @@ pub use binary::binary_path;
 pub(crate) use enrollment::Enrollment;
 pub use enrollment::{EnrollmentSecret, EnrollmentSecretError};
 pub(crate) use keeper::CertificateKeeper;
-pub(crate) use service::Service;
+pub(crate) use service::{Service, token_id};
 
 /// The most names and addresses of a coordinator in one certificate.
 const MAX_HOSTS: usize = MAX_FURTHER_HOSTS + 4;

@@ -37,6 +37,7 @@ use tonic::{Request, Response, Status};
 use super::{Enrollment, Issuer, OwnBinary, binary, digest_of};
 use crate::access;
 use crate::cluster::{check_outcome, context, refusal_status, unexpected_outcome};
+use crate::console::{creator, report_revocation};
 use crate::offload::Offloaded;
 use crate::records::{Audited, Auditor};
 
@@ -295,8 +296,14 @@ impl IdentityService for Service {
 
         let expires = state.time_after(self.issuer.now(), life_s.saturating_mul(1000));
         let kind = role(&name)?;
-        let token =
-            JoinToken { name: admin_name(kind, &admin)?, role: kind, region: region(&place)?, uses, expires };
+        let token = JoinToken {
+            name: admin_name(kind, &admin)?,
+            role: kind,
+            region: region(&place)?,
+            uses,
+            expires,
+            creator: creator(&context, &state),
+        };
         let secret = self.draw_secret();
         self.write(Command::AddJoinToken { digest: digest_of(&secret), token }, context).await?;
 
@@ -313,7 +320,7 @@ impl IdentityService for Service {
         let now = self.issuer.now();
         let valid = state.trust().tokens().iter().filter(|(_, token)| token.expires > now);
         let tokens = valid.map(|(digest, token)| v1::JoinToken {
-            id: id(digest),
+            id: token_id(digest),
             role: token.role.to_string(),
             region: token.region.as_ref().map(ToString::to_string).unwrap_or_default(),
             uses: token.uses,
@@ -329,7 +336,7 @@ impl IdentityService for Service {
         let context = context(&request)?;
         let wanted = request.into_inner().id;
         let state = self.state(&context).await?;
-        let found = state.trust().tokens().keys().find(|digest| id(digest) == wanted);
+        let found = state.trust().tokens().keys().find(|digest| token_id(digest) == wanted);
         let digest = *found.ok_or_else(|| {
             status(
                 Reason::Refused,
@@ -401,9 +408,12 @@ impl IdentityService for Service {
             return Err(status(Reason::Refused, problem));
         }
 
+        let report = (identity.role == Role::Operator)
+            .then(|| report_revocation(&state, &name, &state.revocation_of_admin(&name), self.issuer.now()));
+
         tracing::warn!(%identity, "certificates revoked");
         self.write(Command::RevokeCertificates { identity }, context).await?;
-        Ok(Response::new(RevokeCertificatesResponse {}))
+        Ok(Response::new(RevokeCertificatesResponse { report }))
     }
 
     async fn close_cluster(
@@ -472,6 +482,7 @@ fn holder(state: &ClusterState, role: Role, name: &str) -> Result<Identity, Stat
 }
 
 /// Returns the name of a token in lists, by the hash of its secret.
-fn id(digest: &helixflow_policy::state::KeyDigest) -> String {
+/// Returns the id under which a join token is listed.
+pub(crate) fn token_id(digest: &helixflow_policy::state::KeyDigest) -> String {
     format!("{digest:?}").chars().take(TOKEN_ID_DIGITS).collect()
 }

@@ -1,11 +1,12 @@
 //! ClusterService handlers: each reads its request, calls the module of its subject, and responds.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use helixflow_gateway::telemetry::{NodeReports, Telemetry};
-use helixflow_model::{ClusterId, CoordinatorId, NodeId, Region};
+use helixflow_model::{ClusterId, CoordinatorId, Epoch, NodeId, Region, TenantId};
 use helixflow_policy::problems::ProblemKind;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal, SESSION_TTL, Voting};
 use helixflow_proto::context::CallContext;
@@ -44,6 +45,7 @@ use super::tenants;
 use super::watch::{desired_states, quorum_lost};
 use super::writes::{self, context, unexpected_outcome};
 use crate::certificates::check_node;
+use crate::console::creator;
 use crate::problems::{HealthMonitor, Problems};
 
 /// Progress messages of an addition that may wait to be read.
@@ -59,6 +61,8 @@ pub(crate) struct Service {
     plan: LeaderPlan,
     problems: Problems,
     stop: CancellationToken,
+    /// The tenants of `console.oidc.groups`.
+    mapped_tenants: BTreeSet<TenantId>,
 }
 
 impl Service {
@@ -73,7 +77,34 @@ impl Service {
         let raft = plan.raft.clone();
         let state = raft.state();
         let reports = telemetry.watch();
-        Self { cluster, raft, state, telemetry, reports, plan, problems, stop }
+        Self {
+            cluster,
+            raft,
+            state,
+            telemetry,
+            reports,
+            plan,
+            problems,
+            stop,
+            mapped_tenants: BTreeSet::new(),
+        }
+    }
+
+    /// Lets these tenants get limits and regions before anybody has signed in to them.
+    pub(crate) fn with_mapped_tenants(self, mapped_tenants: BTreeSet<TenantId>) -> Self {
+        Self { mapped_tenants, ..self }
+    }
+
+    async fn create_if_mapped(&self, tenant: TenantId, context: &CallContext) -> Result<(), Status> {
+        if !self.mapped_tenants.contains(&tenant) || self.state.borrow().tenants().contains_key(&tenant) {
+            return Ok(());
+        }
+
+        // The write is refused if a sign-in has just created the tenant, which is as good.
+        let command =
+            Command::PutTenant { display_name: tenant.to_string(), tenant, expected: Some(Epoch(0)) };
+        self.raft.propose(command, context.clone()).await?;
+        Ok(())
     }
 
     /// Returns one sentence for each problem of the Raft group.
@@ -279,8 +310,10 @@ impl ClusterService for Service {
 
     async fn put_key(&self, request: Request<PutKeyRequest>) -> Result<Response<PutKeyResponse>, Status> {
         let (context, request) = split(request)?;
-        let applied =
-            writes::write_once(&self.raft, request.write, tenants::put_key(request)?, context).await?;
+        let write = request.write;
+        let command = tenants::put_key(request, creator(&context, &self.state.borrow()))?;
+
+        let applied = writes::write_once(&self.raft, write, command, context).await?;
         Ok(Response::new(PutKeyResponse { epoch: applied.index }))
     }
 
@@ -309,7 +342,10 @@ impl ClusterService for Service {
         request: Request<RestrictTenantRequest>,
     ) -> Result<Response<RestrictTenantResponse>, Status> {
         let context = context(&request)?;
+        let tenant = tenants::tenant(request.get_ref().tenant.clone())?;
         let command = tenants::restrict(request.into_inner(), &self.raft.state().borrow())?;
+
+        self.create_if_mapped(tenant, &context).await?;
         writes::write(&self.raft, command, context).await?;
         Ok(Response::new(RestrictTenantResponse {}))
     }
@@ -319,7 +355,11 @@ impl ClusterService for Service {
         request: Request<SetQuotasRequest>,
     ) -> Result<Response<SetQuotasResponse>, Status> {
         let context = context(&request)?;
-        writes::write(&self.raft, tenants::set_quotas(request.into_inner())?, context).await?;
+        let tenant = tenants::tenant(request.get_ref().tenant.clone())?;
+        let command = tenants::set_quotas(request.into_inner())?;
+
+        self.create_if_mapped(tenant, &context).await?;
+        writes::write(&self.raft, command, context).await?;
         Ok(Response::new(SetQuotasResponse {}))
     }
 

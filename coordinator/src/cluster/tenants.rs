@@ -34,7 +34,7 @@ pub(super) fn put_tenant(request: PutTenantRequest) -> Result<Command, Status> {
     Ok(Command::PutTenant { tenant: tenant(name)?, display_name, expected: expected_revision.map(Epoch) })
 }
 
-pub(super) fn put_key(request: PutKeyRequest) -> Result<Command, Status> {
+pub(super) fn put_key(request: PutKeyRequest, creator: Option<String>) -> Result<Command, Status> {
     let PutKeyRequest { id, tenant: owner, sha256, expires_unix_ms, read_only, .. } = request;
     let digest: [u8; 32] = sha256.try_into().map_err(|bytes: Vec<u8>| {
         invalid_argument(
@@ -46,7 +46,14 @@ pub(super) fn put_key(request: PutKeyRequest) -> Result<Command, Status> {
     let expires = expires_unix_ms.map(UnixMillis);
     Ok(Command::PutKey {
         id: key(id)?,
-        key: Key { tenant: tenant(owner)?, digest: KeyDigest(digest), expires, read_only, owner: None },
+        key: Key {
+            tenant: tenant(owner)?,
+            digest: KeyDigest(digest),
+            expires,
+            read_only,
+            owner: None,
+            creator,
+        },
     })
 }
 

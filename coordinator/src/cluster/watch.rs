@@ -137,6 +137,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
         checked_versions: checked_versions(state, node),
         deployed_images: state.deployed_images().into_iter().map(str::to_owned).collect(),
         has_engine_checks: true,
+        engine_peers: Vec::new(),
     };
 
     let assignments = state.assignments(node);

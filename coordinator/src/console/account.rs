@@ -1,11 +1,12 @@
 //! A person's own account: keys, limits, usage, and the settings of coding agents.
 
 use helixflow_model::KeyId;
-use helixflow_policy::state::{Command, Consumer, Key, Month, PeopleChange, Person};
+use helixflow_policy::state::{Command, Consumer, Month, PeopleChange, Person};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::audit::action_of;
 use super::routes::{Answer, Call, answer};
 use super::usage::Period;
 use crate::agent_settings::{Agent, AgentProvider};
@@ -13,15 +14,9 @@ use crate::certificates::digest_of;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-impl Call {
-    fn owns(&self, key: &Key) -> bool {
-        key.is_owned_by(&self.person.name) && key.tenant == self.person.tenant
-    }
-}
-
 pub(super) async fn describe(call: Call) -> Answer {
     let console = &call.visit.console;
-    let Person { name, tenant, role } = &call.person;
+    let Person { name, tenant, role, .. } = &call.person;
     let user = Consumer::User(tenant.clone(), name.clone());
     answer(json!({
         "name": name, "tenant": tenant, "role": role, "cluster": console.config.cluster,
@@ -31,7 +26,7 @@ pub(super) async fn describe(call: Call) -> Answer {
 }
 
 pub(super) async fn list_keys(call: Call) -> Answer {
-    let own = call.state.keys().iter().filter(|(_, key)| call.owns(key));
+    let own = call.state.keys().iter().filter(|(_, key)| call.person.owns(key));
     let keys = own.map(|(id, key)| json!({ "id": id, "name": key.owner.as_ref().map(|owner| &owner.label), "expires_unix_ms": key.expires }));
     answer(json!({ "keys": keys.collect::<Vec<_>>() }))
 }
@@ -51,6 +46,8 @@ pub(super) async fn create_key(call: Call) -> Answer {
         return Err(invalid_argument("days", format!("a key is valid for 1 to {longest} days")));
     }
 
+    call.visit.admit(&call.person)?;
+
     let id = KeyId::new(format!("{:016x}", console.env.random.next_u64()))
         .map_err(|error| status(Reason::Internal, error.to_string()))?;
     let secret = console.draw_secret("hfk_");
@@ -63,8 +60,9 @@ pub(super) async fn create_key(call: Call) -> Answer {
         label: name,
         expires,
     };
-    console.change(change, &call.visit.context).await?;
-    call.visit.audit(&call.person, "PutKey", json!({ "key": id, "expires_unix_ms": expires })).await;
+    let action = action_of(&call.person, "PutKey", json!({ "key": id, "expires_unix_ms": expires }));
+    call.visit.audited(action, console.change(change, &call.visit.context)).await?;
+
     answer(json!({ "id": id, "key": secret }))
 }
 
@@ -75,12 +73,17 @@ pub(super) async fn revoke_key(call: Call) -> Answer {
     }
 
     let Named { id } = call.visit.parameters()?;
-    if !call.state.keys().get(&id).is_some_and(|key| call.owns(key)) {
-        return Err(status(Reason::Refused, "you have no key with this id: reload the page"));
+    if !call.state.keys().get(&id).is_some_and(|key| call.person.owns(key)) {
+        let refusal = status(Reason::Refused, "you have no key with this id: reload the page");
+        return Err(call.visit.deny(&call.person, "RemoveKey", refusal));
     }
 
-    call.visit.console.write(Command::RemoveKey { id: id.clone() }, &call.visit.context).await?;
-    call.visit.audit(&call.person, "RemoveKey", json!({ "key": id })).await;
+    // No rate limit delays the revocation of a key that has leaked. Its creation has counted already.
+    let action = action_of(&call.person, "RemoveKey", json!({ "key": id }));
+    call.visit
+        .audited(action, call.visit.console.write(Command::RemoveKey { id }, &call.visit.context))
+        .await?;
+
     answer(json!({}))
 }
 

@@ -1,11 +1,12 @@
 //! The `console` table of a coordinator's configuration.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use helixflow_env::config::{self, ConfigError};
 use helixflow_gateway::CorsConfig;
 use helixflow_model::TenantId;
-use helixflow_policy::state::ConsoleRole;
+use helixflow_policy::state::{ConsoleRole, Person, SignIn};
 use serde::Deserialize;
 
 use crate::access::secure_url;
@@ -47,7 +48,7 @@ pub struct OidcConfig {
     /// The scopes to ask for besides `openid`, separated by spaces. Some providers need `groups`.
     #[serde(default = "default_scope")]
     pub scope: String,
-    /// The claim that names a person. It must be unique, and people must not be able to choose it.
+    /// The claim with the name that a person is listed and invited under. People must not be able to choose it.
     #[serde(default = "default_name_claim")]
     pub name_claim: String,
     /// The claim that lists a person's groups.
@@ -63,7 +64,7 @@ pub struct OidcConfig {
 pub struct GroupMapping {
     /// The group, as the claim names it.
     pub name: String,
-    /// The tenant of its members' requests and keys. The first sign-in creates it.
+    /// The tenant of its members' requests and keys. The first sign-in or limit creates it.
     pub tenant: TenantId,
     /// `member` or `admin`.
     #[serde(default)]
@@ -86,6 +87,24 @@ impl ConsoleConfig {
     /// Returns `url` in the form of a browser's `Origin` header.
     pub(super) fn origin(&self) -> Option<String> {
         CorsConfig::normalize_origin(self.url.as_ref()?).ok()
+    }
+
+    /// Returns the holder of a sign-in with the role that their groups have now; `None` if those no longer lead to the sign-in's tenant.
+    pub(crate) fn present_person(&self, sign_in: &SignIn) -> Option<Person> {
+        let person = sign_in.person.clone();
+
+        // A link has the role that an admin has given it.
+        if sign_in.groups.is_empty() {
+            return Some(person);
+        }
+
+        let mapping =
+            self.oidc.as_ref()?.groups.iter().find(|mapping| sign_in.groups.contains(&mapping.name))?;
+        (mapping.tenant == person.tenant).then_some(Person { role: mapping.role, ..person })
+    }
+
+    pub(crate) fn mapped_tenants(&self) -> BTreeSet<TenantId> {
+        self.oidc.iter().flat_map(|oidc| &oidc.groups).map(|mapping| mapping.tenant.clone()).collect()
     }
 
     pub(crate) fn check(&self) -> Result<(), ConfigError> {

@@ -16,7 +16,6 @@ use serde_json::json;
 use tonic::Status;
 
 use super::routes::{Answer, Call, answer};
-use super::service::summaries;
 
 /// The newest events and batches that a view shows.
 const MAX_ROWS: usize = 300;
@@ -142,7 +141,7 @@ pub(super) async fn set_quota(call: Call) -> Answer {
 pub(super) async fn people(call: Call) -> Answer {
     let console = &call.visit.console;
     let mut usage = console.usage.sums(call.visit.parameters()?, None).await;
-    usage["people"] = json!(summaries(&call.state, console.now()));
+    usage["people"] = json!(console.people(&call.state));
     answer(usage)
 }
 
@@ -154,6 +153,7 @@ pub(super) async fn revoke_person(call: Call) -> Answer {
 
     let Named { name } = call.visit.parameters()?;
     let request = call.request(RevokePersonRequest { name });
-    ConsoleServiceClient::new(call.services).revoke_person(request).await?;
-    answer(json!({}))
+    let report = ConsoleServiceClient::new(call.services).revoke_person(request).await?.into_inner().report;
+
+    answer(json!({ "has_certificate": report.is_some_and(|report| report.has_certificate) }))
 }

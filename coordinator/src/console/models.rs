@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::response::IntoResponse;
 use futures::StreamExt;
 use helixflow_model::GpuRequest;
+use helixflow_policy::state::ConsoleRole;
 use helixflow_proto::error::{Reason, awaits_pull, invalid_argument, status};
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::deployment_service_client::DeploymentServiceClient;
@@ -99,6 +100,12 @@ impl ModelForm {
 }
 
 impl Call {
+    /// Returns the edit in the page's form. What the console refuses by itself reaches no service, so it is recorded here.
+    fn requested_edit(&self, kind: EditKind) -> Result<EditDeploymentRequest, Status> {
+        let form: ModelForm = self.visit.parameters()?;
+        form.into_edit(kind).map_err(|refusal| self.visit.deny(&self.person, "EditDeployment", refusal))
+    }
+
     async fn deployments(&self, consistency: Consistency) -> Result<Vec<DeploymentStatus>, Status> {
         let request = self.request(ListDeploymentsRequest { consistency: consistency.into() });
         Ok(DeploymentServiceClient::new(self.services.clone())
@@ -163,13 +170,11 @@ pub(super) async fn list(call: Call) -> Answer {
 }
 
 pub(super) async fn add(call: Call) -> Answer {
-    let form: ModelForm = call.visit.parameters()?;
-    call.edit(form.into_edit(EditKind::Create)?).await
+    call.edit(call.requested_edit(EditKind::Create)?).await
 }
 
 pub(super) async fn roll_out(call: Call) -> Answer {
-    let form: ModelForm = call.visit.parameters()?;
-    call.edit(form.into_edit(EditKind::Rollout)?).await
+    call.edit(call.requested_edit(EditKind::Rollout)?).await
 }
 
 pub(super) async fn resume(call: Call) -> Answer {
@@ -260,9 +265,12 @@ pub(super) async fn logs(call: Call) -> Answer {
     let console = Arc::clone(&call.visit.console);
     let sign_in_digest = call.sign_in_digest;
     let ended = async move {
-        while console.state().valid_sign_in(sign_in_digest, console.now()).is_some()
-            && !console.stop.is_cancelled()
-        {
+        let is_admin = || {
+            let person = console.signed_in(&console.state(), sign_in_digest);
+            person.is_some_and(|person| person.role == ConsoleRole::Admin)
+        };
+
+        while is_admin() && !console.stop.is_cancelled() {
             sleep(SIGN_IN_CHECK_INTERVAL).await;
         }
     };

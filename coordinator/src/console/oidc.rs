@@ -1,5 +1,6 @@
 //! OpenID Connect: the authorization code flow with PKCE. The provider's metadata and keys are read for each sign-in.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use helixflow_env::Env;
 use helixflow_env::net::{HttpClient, read_body};
 use helixflow_gateway::shorten;
+use helixflow_policy::state::AccountId;
 use helixflow_proto::error::{Reason, status};
 use http::Request;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
@@ -24,8 +26,9 @@ use tonic::Status;
 use url::Url;
 use url::form_urlencoded::{Serializer, byte_serialize};
 
-use super::config::{GroupMapping, OidcConfig};
+use super::config::OidcConfig;
 use crate::access::{PublicKeys, is_loopback, secure_url, validation};
+use crate::certificates::digest_of;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_ANSWER_BYTES: usize = 1 << 20;
@@ -48,6 +51,24 @@ struct Metadata {
 struct Tokens {
     id_token: String,
     access_token: String,
+}
+
+/// A person for whom the provider vouches.
+#[derive(Debug)]
+pub(super) struct Vouched {
+    pub(super) account: AccountId,
+    pub(super) name: String,
+    pub(super) groups: Groups,
+}
+
+/// What the provider says about a person's groups.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Groups {
+    Listed(BTreeSet<String>),
+    /// The claim is absent or empty. A mistake in the provider's settings looks the same as a person without groups.
+    Missing,
+    /// The token only says where to find them, as Entra ID does for a person in more than 200 groups.
+    Elsewhere,
 }
 
 /// A provider whose metadata is known.
@@ -112,13 +133,13 @@ impl<'a> Provider<'a> {
         Ok(url.into())
     }
 
-    /// Exchanges a code for the name of its person, and the mapping that applies to them.
+    /// Exchanges a code for its person.
     pub(super) async fn identify(
         &self,
         code: &str,
         verifier: &str,
         redirect: &str,
-    ) -> Result<(String, Option<&'a GroupMapping>), Status> {
+    ) -> Result<Vouched, Status> {
         let tokens = self.exchange(code, verifier, redirect).await?;
         let keys = self.call(&self.metadata.jwks_uri, Request::builder(), String::new()).await?;
         let keys =
@@ -226,25 +247,43 @@ fn verify(config: &OidcConfig, keys: &PublicKeys, token: &str, verifier: &str) -
     Ok(claims)
 }
 
-fn person<'a>(config: &'a OidcConfig, claims: &Claims) -> Result<(String, Option<&'a GroupMapping>), String> {
-    let OidcConfig { name_claim, groups_claim, groups, .. } = config;
-    let name = claims
-        .get(name_claim)
-        .and_then(Value::as_str)
-        .ok_or(format!("the provider sends no claim {name_claim}"))?;
+fn person(config: &OidcConfig, claims: &Claims) -> Result<Vouched, String> {
+    let text = |claim: &str| {
+        let value = claims.get(claim).and_then(Value::as_str).filter(|value| !value.is_empty());
+        value.ok_or_else(|| format!("the provider sends no claim {claim}"))
+    };
+    let subject = text("sub")?;
+    let name = text(&config.name_claim)?;
 
     // Cognito sends a text, and Entra ID sends nothing.
-    if name_claim == "email"
+    if config.name_claim == "email"
         && claims.get("email_verified").is_some_and(|value| *value == false || *value == "false")
     {
         return Err("the provider has not verified the email address".to_owned());
     }
 
-    let is_member = |group: &&GroupMapping| match claims.get(groups_claim) {
-        Some(Value::Array(names)) => names.iter().any(|name| *name == group.name),
-        name => name.is_some_and(|name| *name == group.name),
+    Ok(Vouched {
+        // No URL contains a line break, so no other issuer and subject give the same text.
+        account: AccountId(digest_of(&format!("{}\n{subject}", config.issuer))),
+        name: name.to_owned(),
+        groups: groups(&config.groups_claim, claims),
+    })
+}
+
+fn groups(claim: &str, claims: &Claims) -> Groups {
+    let names: BTreeSet<String> = match claims.get(claim) {
+        Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+        Some(Value::String(name)) if !name.is_empty() => [name.clone()].into(),
+        _ => BTreeSet::new(),
     };
-    Ok((name.to_owned(), groups.iter().find(is_member)))
+
+    if !names.is_empty() {
+        Groups::Listed(names)
+    } else if claims.get("_claim_names").is_some_and(|elsewhere| elsewhere.get(claim).is_some()) {
+        Groups::Elsewhere
+    } else {
+        Groups::Missing
+    }
 }
 
 #[cfg(test)]
@@ -265,22 +304,55 @@ mod tests {
         .unwrap()
     }
 
+    fn vouched(claims: &Value) -> Result<Vouched, String> {
+        person(&config(), claims.as_object().unwrap())
+    }
+
     #[test]
-    fn the_first_mapped_group_applies_and_others_get_nothing() {
-        let config = config();
-        let role = |claims: Value| {
-            person(&config, claims.as_object().unwrap())
-                .map(|(_, group)| group.map(|group| group.role.as_str()))
-        };
-        assert_eq!(role(json!({ "email": "a@b", "groups": ["ml", "ops"] })), Ok(Some("admin")));
-        assert_eq!(role(json!({ "email": "a@b", "groups": "ml" })), Ok(Some("member")));
+    fn groups_are_a_list_or_one_name() {
+        let groups =
+            |groups: Value| vouched(&json!({ "sub": "1", "email": "a@b", "groups": groups })).unwrap().groups;
 
-        for groups in [json!(["sales", "ML"]), json!("ops ml"), json!(null)] {
-            assert_eq!(role(json!({ "email": "a@b", "groups": groups })), Ok(None));
+        assert_eq!(groups(json!(["ml", "ops"])), Groups::Listed(["ml", "ops"].map(str::to_owned).into()));
+        assert_eq!(groups(json!("ops ml")), Groups::Listed(["ops ml".to_owned()].into()));
+    }
+
+    #[test]
+    fn a_token_without_groups_leaves_them_unknown() {
+        for (claim, value, expected) in [
+            ("groups", json!(null), Groups::Missing),
+            ("groups", json!([]), Groups::Missing),
+            ("roles", json!(["ml"]), Groups::Missing),
+            ("_claim_names", json!({ "groups": "src1" }), Groups::Elsewhere),
+        ] {
+            assert_eq!(
+                vouched(&json!({ "sub": "1", "email": "a@b", claim: value })).unwrap().groups,
+                expected
+            );
         }
+    }
 
-        assert!(role(json!({ "groups": ["ml"] })).is_err());
-        assert!(role(json!({ "email": "a@b", "email_verified": false, "groups": ["ml"] })).is_err());
+    #[test]
+    fn an_account_is_its_issuer_and_subject() {
+        let account =
+            |subject: &str, email: &str| vouched(&json!({ "sub": subject, "email": email })).unwrap().account;
+        let elsewhere = OidcConfig { issuer: "https://other.example".to_owned(), ..config() };
+        let foreign = person(&elsewhere, json!({ "sub": "1", "email": "a@b" }).as_object().unwrap()).unwrap();
+
+        assert_eq!(account("1", "a@b"), account("1", "c@d"));
+        assert_ne!(account("1", "a@b"), account("2", "a@b"));
+        assert_ne!(account("1", "a@b"), foreign.account);
+    }
+
+    #[test]
+    fn a_person_needs_a_subject_and_a_verified_address() {
+        for claims in [
+            json!({ "sub": "1" }),
+            json!({ "email": "a@b" }),
+            json!({ "sub": "1", "email": "a@b", "email_verified": false }),
+        ] {
+            assert!(vouched(&claims).is_err(), "{claims}");
+        }
     }
 
     #[tokio::test]

@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use helixflow_gateway::ConsoleRouters;
 use helixflow_model::Peer;
 use helixflow_policy::state::{ClusterState, ConsoleRole, KeyDigest, Person};
-use helixflow_proto::context::CallContext;
+use helixflow_proto::context::{CallContext, OnRefusal};
 use helixflow_proto::error::{Reason, status};
 use helixflow_raft::Consistency;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, HOST, ORIGIN, X_CONTENT_TYPE_OPTIONS};
@@ -49,44 +49,59 @@ enum Handler {
     Admin(fn(Call) -> BoxFuture<'static, Answer>),
 }
 
+struct Route {
+    method: Method,
+    path: &'static str,
+    /// The name under which the audit log records a denied call. Denied views are not recorded, as with gRPC.
+    action: Option<&'static str>,
+    handler: Handler,
+}
+
 macro_rules! routes {
-    ($($method:ident $path:literal $callers:ident $handler:path;)*) => {
-        &[$((Method::$method, $path, Handler::$callers(|call| $handler(call).boxed()))),*]
+    ($($method:ident $path:literal $callers:ident $handler:path $(as $action:literal)?;)*) => {
+        &[$(Route {
+            method: Method::$method,
+            path: $path,
+            action: routes!(@action $($action)?),
+            handler: Handler::$callers(|call| $handler(call).boxed()),
+        }),*]
     };
+    (@action) => { None };
+    (@action $action:literal) => { Some($action) };
 }
 
 #[rustfmt::skip]
-const ROUTES: &[(Method, &str, Handler)] = routes! {
+const ROUTES: &[Route] = routes! {
     GET  "/console/options"         Anybody sign_in::options;
     POST "/console/provider"        Anybody sign_in::begin;
     POST "/console/sign-in"         Anybody sign_in::complete;
-    POST "/console/sign-out"        Member  sign_in::sign_out;
+    POST "/console/sign-out"        Member  sign_in::sign_out       as "SignOut";
     GET  "/console/me"              Member  account::describe;
     GET  "/console/keys"            Member  account::list_keys;
-    POST "/console/keys"            Member  account::create_key;
-    POST "/console/keys/revoke"     Member  account::revoke_key;
+    POST "/console/keys"            Member  account::create_key     as "PutKey";
+    POST "/console/keys/revoke"     Member  account::revoke_key     as "RemoveKey";
     GET  "/console/usage"           Member  account::usage;
     GET  "/console/agents"          Member  account::agents;
     GET  "/console/models"          Admin   models::list;
-    GET  "/console/logs"            Admin   models::logs;
-    POST "/console/models/add"      Admin   models::add;
-    POST "/console/models/rollout"  Admin   models::roll_out;
-    POST "/console/models/scale"    Admin   models::scale;
-    POST "/console/models/rollback" Admin   models::roll_back;
-    POST "/console/models/resume"   Admin   models::resume;
-    POST "/console/models/restart"  Admin   models::restart;
-    POST "/console/models/remove"   Admin   models::remove;
+    GET  "/console/logs"            Admin   models::logs            as "ReadLogs";
+    POST "/console/models/add"      Admin   models::add             as "EditDeployment";
+    POST "/console/models/rollout"  Admin   models::roll_out        as "EditDeployment";
+    POST "/console/models/scale"    Admin   models::scale           as "ScaleModel";
+    POST "/console/models/rollback" Admin   models::roll_back       as "RollBackDeployment";
+    POST "/console/models/resume"   Admin   models::resume          as "EditDeployment";
+    POST "/console/models/restart"  Admin   models::restart         as "RestartModel";
+    POST "/console/models/remove"   Admin   models::remove          as "RemoveModel";
     GET  "/console/status"          Admin   fleet::show_status;
     GET  "/console/history"         Admin   fleet::history;
     GET  "/console/events"          Admin   fleet::events;
-    POST "/console/nodes/drain"     Admin   fleet::drain;
-    POST "/console/nodes/uncordon"  Admin   fleet::uncordon;
+    POST "/console/nodes/drain"     Admin   fleet::drain            as "SetScheduling";
+    POST "/console/nodes/uncordon"  Admin   fleet::uncordon         as "SetScheduling";
     GET  "/console/batches"         Admin   fleet::batches;
-    POST "/console/batches/cancel"  Admin   fleet::cancel_batch;
+    POST "/console/batches/cancel"  Admin   fleet::cancel_batch     as "CancelAnyBatch";
     GET  "/console/tenants"         Admin   fleet::tenants;
-    POST "/console/tenants/quota"   Admin   fleet::set_quota;
+    POST "/console/tenants/quota"   Admin   fleet::set_quota        as "SetQuotas";
     GET  "/console/people"          Admin   fleet::people;
-    POST "/console/people/revoke"   Admin   fleet::revoke_person;
+    POST "/console/people/revoke"   Admin   fleet::revoke_person    as "RevokePerson";
 };
 
 /// A request from the console's own origin.
@@ -141,7 +156,27 @@ pub(super) fn answer(value: Value) -> Answer {
     Ok(Json(value).into_response())
 }
 
+/// Returns the action of a path, for a call whose method is not known.
+fn action_at(path: &str) -> Option<&'static str> {
+    let mut routes = ROUTES.iter().filter(|route| route.path == path);
+    let first = routes.next()?;
+
+    // Only the path of a person's keys has both a view and an action.
+    if routes.next().is_some() { Some("ListOrPutKey") } else { first.action }
+}
+
 impl Console {
+    /// Returns what records the actions with a sign-in that has ended. The port refuses those before they reach a route.
+    pub(crate) fn on_refusal(&self) -> OnRefusal {
+        let auditor = Arc::clone(&self.auditor);
+
+        Arc::new(move |path, context, refusal| {
+            if let Some(action) = action_at(path) {
+                auditor.record_stranger(action, Value::Null, context, refusal);
+            }
+        })
+    }
+
     /// Returns the routes. Their handlers run on the caller's runtime, apart from the threads that relay tokens, and go on if the browser
     /// leaves.
     pub(crate) fn routers(self: Arc<Self>, services: Routes) -> ConsoleRouters {
@@ -202,8 +237,8 @@ impl Console {
 
 async fn serve(console: Arc<Console>, services: Routes, request: Request) -> Answer {
     let (head, body) = request.into_parts();
-    let route = ROUTES.iter().find(|(method, path, _)| *method == head.method && *path == head.uri.path());
-    let (_, _, handler) =
+    let route = ROUTES.iter().find(|route| route.method == head.method && route.path == head.uri.path());
+    let route =
         route.ok_or_else(|| status(Reason::NotServed, "the console has no such route: reload the page"))?;
 
     let context: Option<CallContext> = head.extensions.get().cloned();
@@ -220,36 +255,50 @@ async fn serve(console: Arc<Console>, services: Routes, request: Request) -> Ans
     })?;
     let body = (head.method == Method::POST).then_some(body);
     let visit = Visit { console, context, origin, uri: head.uri.clone(), body };
-    match *handler {
+
+    match route.handler {
         Handler::Anybody(handle) => handle(visit).await,
-        Handler::Member(handle) => handle(authenticate(visit, &head, services).await?).await,
-        Handler::Admin(handle) => match authenticate(visit, &head, services).await? {
-            call if call.person.role == ConsoleRole::Admin => handle(call).await,
-            _ => Err(status(Reason::NotAllowed, "only admins may do this")),
-        },
+        Handler::Member(handle) => handle(authenticate(visit, route, &head, services).await?).await,
+        Handler::Admin(handle) => {
+            let call = authenticate(visit, route, &head, services).await?;
+            check_admin(&call, route)?;
+            handle(call).await
+        }
     }
 }
 
-async fn authenticate(visit: Visit, head: &Parts, services: Routes) -> Result<Call, Status> {
+fn check_admin(call: &Call, route: &Route) -> Result<(), Status> {
+    if call.person.role == ConsoleRole::Admin {
+        return Ok(());
+    }
+
+    let refusal = status(Reason::NotAllowed, "only admins may do this");
+    Err(match route.action {
+        Some(action) => call.visit.deny(&call.person, action, refusal),
+        None => refusal,
+    })
+}
+
+async fn authenticate(visit: Visit, route: &Route, head: &Parts, services: Routes) -> Result<Call, Status> {
     let secret =
         head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-    let console = &visit.console;
     let sign_in_digest = digest_of(secret.unwrap_or_default());
-    let person = |state: &ClusterState| {
-        let known = state.valid_sign_in(sign_in_digest, console.now()).map(|sign_in| sign_in.person.clone());
-        known.ok_or_else(|| {
-            status(Reason::Unauthenticated, "this needs a sign-in: `helixflow console` prints a link")
-        })
-    };
-
+    let console = &visit.console;
     let mut state = console.state();
-    person(&state)?;
 
     // Views also work without a quorum, but a change must know of every revocation.
-    if visit.body.is_some() {
+    if visit.body.is_some() && console.signed_in(&state, sign_in_digest).is_some() {
         state = console.raft.read(Consistency::Confirmed, write_context(&visit.context)).await?.state;
     }
 
-    let person = person(&state)?;
+    let Some(person) = console.signed_in(&state, sign_in_digest) else {
+        let refusal =
+            status(Reason::Unauthenticated, "this needs a sign-in: `helixflow console` prints a link");
+        return Err(match route.action {
+            Some(action) => visit.deny_stranger(action, Value::Null, refusal),
+            None => refusal,
+        });
+    };
+
     Ok(Call { visit, person, sign_in_digest, state, services })
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{Peer, TenantId, UnixMillis};
-use helixflow_policy::state::{ClusterState, CommandOutcome, ConsoleRole, PeopleChange, Person};
+use helixflow_model::{Peer, TenantId};
+use helixflow_policy::state::{ClusterState, CommandOutcome, ConsoleRole, PeopleChange, Person, SignIn};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::console_service_server::ConsoleService;
 use helixflow_proto::v1::{
@@ -13,39 +13,44 @@ use helixflow_proto::v1::{
 use helixflow_raft::Consistency;
 use tonic::{Request, Response, Status};
 
-use super::{Console, sign_in};
+use super::{Console, calling_admin, report_revocation};
 use crate::access::is_loopback;
+use crate::certificates::digest_of;
 use crate::cluster::context;
 
 const LINK_LIFE_MS: u64 = 5 * 60 * 1000;
 
-/// Returns the people who have a valid sign-in or key.
-pub(super) fn summaries(state: &ClusterState, now: UnixMillis) -> Vec<PersonSummary> {
-    let mut people: BTreeMap<(&str, &TenantId), PersonSummary> = BTreeMap::new();
-    for sign_in in state.sign_ins().values().filter(|sign_in| now < sign_in.expires) {
-        let Person { name, tenant, role } = &sign_in.person;
-        let summary = people.entry((name, tenant)).or_default();
-        summary.sign_ins += 1;
-        if summary.role.is_empty() || *role == ConsoleRole::Admin {
-            role.as_str().clone_into(&mut summary.role);
-        }
-    }
-
-    for (id, key) in state.keys().iter().filter(|(_, key)| key.expires.is_none_or(|end| now < end)) {
-        if let Some(owner) = &key.owner {
-            people.entry((&owner.name, &key.tenant)).or_default().keys.push(id.to_string());
-        }
-    }
-
-    let named = people.into_iter().map(|((name, tenant), summary)| PersonSummary {
-        name: name.to_owned(),
-        tenant: tenant.to_string(),
-        ..summary
-    });
-    named.collect()
-}
-
 impl Console {
+    /// Returns the people who have a valid sign-in or key.
+    pub(super) fn people(&self, state: &ClusterState) -> Vec<PersonSummary> {
+        let now = self.now();
+        let mut people: BTreeMap<(String, TenantId), PersonSummary> = BTreeMap::new();
+
+        let sign_ins = state.sign_ins().values().filter(|sign_in| now < sign_in.expires);
+        for Person { name, tenant, role, .. } in
+            sign_ins.filter_map(|sign_in| self.config.console.present_person(sign_in))
+        {
+            let summary = people.entry((name, tenant)).or_default();
+            summary.sign_ins += 1;
+            if summary.role.is_empty() || role == ConsoleRole::Admin {
+                role.as_str().clone_into(&mut summary.role);
+            }
+        }
+
+        for (id, key) in state.keys().iter().filter(|(_, key)| key.expires.is_none_or(|end| now < end)) {
+            if let Some(owner) = &key.owner {
+                people.entry((owner.name.clone(), key.tenant.clone())).or_default().keys.push(id.to_string());
+            }
+        }
+
+        let named = people.into_iter().map(|((name, tenant), summary)| PersonSummary {
+            name,
+            tenant: tenant.to_string(),
+            ..summary
+        });
+        named.collect()
+    }
+
     fn url(&self) -> Result<String, Status> {
         let off = "this coordinator has no HTTP API: add the table `api` to its configuration";
         let port = self.api_port.ok_or_else(|| status(Reason::Refused, off))?;
@@ -86,13 +91,19 @@ impl ConsoleService for Console {
             .into_iter()
             .find(|candidate| candidate.as_str() == role);
         let role = role.ok_or_else(|| invalid_argument("role", "role: give admin or member"))?;
+
+        let state = self.state();
+        let link = SignIn {
+            person: Person { name, tenant, role, account: None },
+            expires: state.time_after(self.now(), LINK_LIFE_MS),
+            is_link: true,
+            groups: Vec::new(),
+            inviter: calling_admin(&context, &state),
+        };
+        let name = state.recognize(link.person.clone()).name;
+
         let secret = self.draw_secret("");
-        let expires = self.state().time_after(self.now(), LINK_LIFE_MS);
-        self.change(
-            sign_in::add(&secret, Person { name: name.clone(), tenant, role }, expires, true),
-            &context,
-        )
-        .await?;
+        self.change(PeopleChange::Add(digest_of(&secret), link), &context).await?;
 
         Ok(Response::new(SignInLink { url, secret, name }))
     }
@@ -102,7 +113,7 @@ impl ConsoleService for Console {
         request: Request<ListPeopleRequest>,
     ) -> Result<Response<ListPeopleResponse>, Status> {
         let state = self.raft.read(Consistency::Confirmed, context(&request)?).await?.state;
-        Ok(Response::new(ListPeopleResponse { people: summaries(&state, self.now()) }))
+        Ok(Response::new(ListPeopleResponse { people: self.people(&state) }))
     }
 
     async fn revoke_person(
@@ -110,8 +121,13 @@ impl ConsoleService for Console {
         request: Request<RevokePersonRequest>,
     ) -> Result<Response<RevokePersonResponse>, Status> {
         let context = context(&request)?;
-        match self.change(PeopleChange::Revoke(request.into_inner().name), &context).await?.outcome {
-            CommandOutcome::Applied => Ok(Response::new(RevokePersonResponse {})),
+        let name = request.into_inner().name;
+
+        let state = self.raft.read(Consistency::Confirmed, context.clone()).await?.state;
+        let report = report_revocation(&state, &name, &state.revocation_of_person(&name), self.now());
+
+        match self.change(PeopleChange::Revoke(name), &context).await?.outcome {
+            CommandOutcome::Applied => Ok(Response::new(RevokePersonResponse { report: Some(report) })),
             _ => Err(status(
                 Reason::Refused,
                 "nobody with this name has a sign-in or a key: see `helixflow console list`",

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 pub(super) const MINUTE_MS: i64 = 60 * 1000;
 pub(super) const HOUR_MS: i64 = 60 * MINUTE_MS;
+const DAY_MS: i64 = 24 * HOUR_MS;
 /// Most sums that an [`HourlyTally`] keeps under their names. Each takes about 100 bytes.
 const MAX_SUMS: usize = 500_000;
 /// Most rows that a table shows.
@@ -77,12 +78,16 @@ struct Labels {
     model: String,
 }
 
-/// The totals of each hour, by tenant, user, key and model.
+/// The totals of each hour, by tenant, user, key and model. When there are too many, the oldest days get one sum each.
 #[derive(Default)]
 pub(super) struct HourlyTally {
     series: BTreeMap<Labels, TotalsByHour>,
     /// The number of hours in all series together.
     sum_count: usize,
+    /// The days before this time have one sum each, under their first hour in UTC.
+    daily_before: i64,
+    /// The latest hour that has a sum.
+    newest_hour: i64,
 }
 
 impl HourlyTally {
@@ -107,15 +112,47 @@ impl HourlyTally {
     }
 
     fn add_to_series(&mut self, labels: Labels, hours: impl IntoIterator<Item = (i64, Totals)>) {
+        while self.is_full() && self.merge_oldest_day() {}
+
         // Memory must stay bounded, however many people, keys and models there are. A series without names keeps the overall totals right.
         let labels = if self.is_full() { Labels::default() } else { labels };
         let series = self.series.entry(labels).or_default();
 
         let length_before = series.len();
         for (hour, totals) in hours {
-            *series.entry(hour).or_default() += totals;
+            let start = if hour < self.daily_before { round_down(hour, DAY_MS) } else { hour };
+            *series.entry(start).or_default() += totals;
+            self.newest_hour = self.newest_hour.max(hour);
         }
         self.sum_count += series.len() - length_before;
+    }
+
+    /// Merges the hours of the oldest day that still has them. Returns `false` if that is the newest day, which keeps its hours.
+    fn merge_oldest_day(&mut self) -> bool {
+        let newest_day = round_down(self.newest_hour, DAY_MS);
+        if self.daily_before >= newest_day {
+            return false;
+        }
+
+        let first_hours =
+            self.series.values().filter_map(|series| Some(*series.range(self.daily_before..).next()?.0));
+        let day = round_down(first_hours.min().unwrap_or(newest_day), DAY_MS);
+        if day >= newest_day {
+            self.daily_before = newest_day;
+            return false;
+        }
+
+        for series in self.series.values_mut() {
+            let later_hours: Vec<(i64, Totals)> =
+                series.extract_if(day + 1..day + DAY_MS, |_, _| true).collect();
+            for (_, totals) in later_hours {
+                *series.entry(day).or_default() += totals;
+            }
+        }
+
+        self.daily_before = day + DAY_MS;
+        self.sum_count = self.series.values().map(BTreeMap::len).sum();
+        true
     }
 }
 
@@ -316,6 +353,25 @@ mod tests {
         assert_eq!(
             [0, 1, 2].map(|row| all["by_person"][row]["totals"]["prompt_tokens"].clone()),
             [43, 16, 4]
+        );
+    }
+
+    #[test]
+    fn a_thousand_people_at_all_hours_keep_their_names_for_a_month() {
+        let mut tally = HourlyTally::default();
+        let people: Vec<String> = (0..1000).map(|number| number.to_string()).collect();
+        for hour in 0..22 * 24 {
+            people.iter().for_each(|person| tally.add(record("a", person, hour, 1)));
+        }
+
+        let own = report(&[&tally], 0, Some(PersonFilter { tenant: "a", user: "999" }));
+
+        assert_eq!(own["by_model"][0]["totals"]["requests"], 22 * 24, "the person has lost requests");
+        assert_eq!(own["hours"][0][1]["requests"], 24, "the oldest day is one sum");
+        assert_eq!(
+            own["hours"].as_array().unwrap().last().unwrap()[1]["requests"],
+            1,
+            "the newest day has hours"
         );
     }
 

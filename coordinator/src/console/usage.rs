@@ -12,7 +12,7 @@ use helixflow_env::Env;
 use helixflow_model::{Region, RequestId};
 use helixflow_policy::state::{ClusterState, Person};
 use helixflow_proto::context::CallContext;
-use helixflow_proto::v1::{ReadRecordsRequest, RecordKind};
+use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
 use helixflow_records::{Recorder, anonymise};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -36,6 +36,8 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins
 const WAIT: Duration = Duration::from_millis(300);
 const FRESH: Duration = Duration::from_secs(15);
 const MAX_WARNINGS: usize = 8;
+/// The one name of all models that refused requests have named, and that the cluster does not have.
+const UNKNOWN_MODEL: &str = "(unknown)";
 
 /// The beginning of a view's period. The browser chooses it, since days begin in its time zone.
 #[derive(Clone, Copy, Deserialize)]
@@ -144,14 +146,15 @@ impl UsageCache {
 
             let began = Instant::now();
             let had_sums = self.sums.lock().1.is_some();
-            idle = if self.refresh(&records).await.is_some() { PAUSE.1 } else { Duration::ZERO };
+            let present = Arc::clone(&state.borrow());
+            idle = if self.refresh(&records, &present).await.is_some() { PAUSE.1 } else { Duration::ZERO };
 
             // An open page takes at most a fifth of a core.
             sleep(if had_sums { (began.elapsed() * 4).clamp(PAUSE.0, PAUSE.1) } else { PAUSE.0 }).await;
         }
     }
 
-    async fn refresh(&self, records: &records::Service) -> Option<()> {
+    async fn refresh(&self, records: &records::Service, state: &ClusterState) -> Option<()> {
         let now = self.env.wall_clock.now_unix_ms();
         let read = Instant::now();
         let (erasures, known_until) = {
@@ -191,6 +194,11 @@ impl UsageCache {
                 anonymise(&mut record);
             }
 
+            // A client can invent any number of names, and each would be a series.
+            if names_unknown_model(&record, state) {
+                UNKNOWN_MODEL.clone_into(&mut record.model);
+            }
+
             if record.began_unix_ms >= now - HOUR_MS {
                 minutes.add(&record);
             }
@@ -223,4 +231,10 @@ impl UsageCache {
         self.updated.notify_waiters();
         Some(())
     }
+}
+
+/// Whether a request was refused, and has named a model that the cluster does not have.
+fn names_unknown_model(record: &RecordEntry, state: &ClusterState) -> bool {
+    let was_served = !record.model_version.is_empty() || record.cached;
+    !was_served && !record.model.is_empty() && state.resolve_model(&record.model).is_none()
 }

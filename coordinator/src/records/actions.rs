@@ -14,16 +14,18 @@ pub(super) struct Action {
     /// The tenant that it concerns.
     pub(super) tenant: String,
     pub(super) details: Value,
+    /// The name of the person whom it concerns.
+    pub(super) person: Option<String>,
     /// Whether it takes effect once, however often it is sent.
     pub(super) is_numbered: bool,
 }
 
 impl Action {
-    fn new(details: Value) -> Self {
+    pub(super) fn new(details: Value) -> Self {
         Self { details, ..Self::default() }
     }
 
-    fn of(self, tenant: String) -> Self {
+    pub(super) fn of(self, tenant: String) -> Self {
         Self { tenant, ..self }
     }
 
@@ -88,7 +90,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "RevokeAccessToken", r: RevokeAccessTokenRequest => Action::new(json!({ "token": access_token_id(&r.token) }));
     "RevokeCertificates", r: RevokeCertificatesRequest => Action::new(json!({ "role": r.role, "name": r.name }));
     "CreateSignInLink", r: CreateSignInLinkRequest => Action::new(json!({ "user": r.name, "role": r.role })).of(r.tenant);
-    "RevokePerson", r: RevokePersonRequest => Action::new(json!({ "user_sha256": sha256(&r.name) }));
+    "RevokePerson", r: RevokePersonRequest => Action { person: Some(r.name.clone()), ..Action::new(json!({ "user_sha256": sha256(&r.name) })) };
     "CloseCluster", _r: CloseClusterRequest => Action::default();
     "AddAuthority", r: AddAuthorityRequest => Action::new(json!({ "own": !r.certificate.is_empty(), "certificate_life_s": r.certificate_life_s }));
     "ReadRecords", r: ReadRecordsRequest => read_records(r);

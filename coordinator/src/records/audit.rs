@@ -19,6 +19,7 @@ use helixflow_records::entry::{OK, UNFINISHED, record_id};
 use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt, BodyStream, Full, Limited, StreamBody};
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::body::Body;
@@ -39,6 +40,17 @@ const MAX_DETAILS_BYTES: usize = 8 << 10;
 const MAX_TENANT_BYTES: usize = 128;
 /// So many refusals of callers without a certificate are recorded in a second. Anybody can cause them, and could fill a database.
 const MAX_REFUSALS: u32 = 10;
+
+/// The operator of a caller without a certificate or a credential.
+const ANONYMOUS: &str = "anonymous";
+
+/// What a signed-in person does in the console without a gRPC method.
+pub(crate) struct ConsoleAction {
+    pub(crate) method: &'static str,
+    pub(crate) operator: String,
+    pub(crate) tenant: String,
+    pub(crate) details: Value,
+}
 
 /// Makes the entries of actions.
 pub(crate) struct Auditor {
@@ -61,15 +73,27 @@ impl Auditor {
     /// Returns what records the actions that their callers have no right to.
     pub(crate) fn on_refusal(self: Arc<Self>) -> OnRefusal {
         Arc::new(move |path, context, refusal| {
-            if let Some((method, _)) = actions::find(path) {
-                let entry = self.begin(method, context, &Action::default(), &[]);
-                self.refuse(RecordEntry { outcome: outcome(refusal), ..entry }, context);
-            }
+            let Some((method, _)) = actions::find(path) else { return };
+
+            // The name of a tenant's user belongs in the details, which end with an erasure of the tenant.
+            let action = match &context.user {
+                Some(user) => Action::new(json!({ "user": user })).of(context.tenant.to_string()),
+                None => Action::default(),
+            };
+
+            let entry = self.begin(method, caller(context), context, &action, &[]);
+            self.refuse(RecordEntry { outcome: outcome(refusal), ..entry }, context);
         })
     }
 
-    fn begin(&self, method: &str, context: &CallContext, action: &Action, message: &[u8]) -> RecordEntry {
-        let operator = caller(context);
+    fn begin(
+        &self,
+        method: &str,
+        operator: String,
+        context: &CallContext,
+        action: &Action,
+        message: &[u8],
+    ) -> RecordEntry {
         let attempt = if action.is_numbered { 0 } else { self.random.next_u64() };
         let request_id = context.request_id.to_string();
         let id = record_id(&[
@@ -99,19 +123,57 @@ impl Auditor {
         }
     }
 
-    /// Records a change that no gRPC method makes, once it is done.
-    pub(crate) async fn record_done(
+    fn begin_in_console(&self, action: ConsoleAction, context: &CallContext) -> RecordEntry {
+        let ConsoleAction { method, operator, tenant, details } = action;
+        self.begin(method, operator, context, &Action::new(details).of(tenant), &[])
+    }
+
+    /// Does the work of an action in the console between its two entries.
+    pub(crate) async fn record_console_action<T>(
+        self: &Arc<Self>,
+        action: ConsoleAction,
+        context: &CallContext,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let entry = self.begin_in_console(action, context);
+        let call = AuditedCall::start(Arc::clone(self), entry, context.clone(), false).await;
+
+        let result = work.await;
+
+        call.end(result.as_ref().err().map_or_else(|| OK.to_owned(), outcome)).await;
+        result
+    }
+
+    /// Records an action that a signed-in person may not take. The console limits their number.
+    pub(crate) fn record_denial(&self, action: ConsoleAction, context: &CallContext, refusal: &Status) {
+        let mut entry = RecordEntry { outcome: outcome(refusal), ..self.begin_in_console(action, context) };
+        self.recorder.append_refusal(&mut entry);
+    }
+
+    /// Records an action that somebody has tried in the console without a sign-in.
+    pub(crate) fn record_stranger(
         &self,
         method: &str,
-        operator: String,
+        details: Value,
         context: &CallContext,
-        tenant: &TenantId,
-        details: serde_json::Value,
+        refusal: &Status,
     ) {
-        let action = Action { tenant: tenant.to_string(), details, is_numbered: false };
-        let mut entry =
-            RecordEntry { operator, outcome: OK.to_owned(), ..self.begin(method, context, &action, &[]) };
-        self.recorder.append(&mut entry).wait().await;
+        let entry = self.begin(method, ANONYMOUS.to_owned(), context, &Action::new(details), &[]);
+        self.refuse(RecordEntry { outcome: outcome(refusal), ..entry }, context);
+    }
+
+    /// Names the person whom an action concerns, if an erasure of their one tenant would remove that name again.
+    fn name_person(&self, mut action: Action) -> Action {
+        let Some(name) = action.person.take() else { return action };
+        let state = self.state.borrow();
+
+        let tenants = Vec::from_iter(state.tenants_of_person(&name));
+        if let [tenant] = tenants[..] {
+            action.tenant = tenant.to_string();
+            action.details["user"] = json!(name);
+        }
+
+        action
     }
 
     fn refuse(&self, mut entry: RecordEntry, context: &CallContext) {
@@ -152,16 +214,15 @@ impl Auditor {
             || status(Reason::InvalidParameter, "the request is incomplete, or larger than 4 MiB");
         let body = body.ok().and_then(Result::ok).ok_or_else(incomplete)?.to_bytes();
         let message = first_message(&body);
-        let entry = self.begin(method, &context, &describe(message).unwrap_or_default(), message);
-        let mut call = AuditedCall { auditor: self, entry, context, began: Instant::now() };
+        let action = self.name_person(describe(message).unwrap_or_default());
+        let entry = self.begin(method, caller(&context), &context, &action, message);
 
-        if !call.is_anonymous() {
-            call.auditor.recorder.append(&mut call.entry).wait().await;
-        }
+        let is_anonymous = context.peer == Peer::Anonymous;
+        let call = AuditedCall::start(self, entry, context, is_anonymous).await;
 
         let Ok(response) = inner.oneshot(Request::from_parts(head, Body::new(Full::new(body)))).await;
         if response.headers().contains_key(Status::GRPC_STATUS) {
-            call.end(response.headers()).await;
+            call.end(outcome_of_trailers(response.headers())).await;
             return Ok(response);
         }
 
@@ -181,28 +242,40 @@ struct AuditedCall {
     entry: RecordEntry,
     context: CallContext,
     began: Instant,
+    /// Anybody may try to join, so such a call gets an entry among the actions only once it has succeeded.
+    is_anonymous: bool,
 }
 
 impl Drop for AuditedCall {
     /// An anonymous caller that has left has no entry yet, and may have joined.
     fn drop(&mut self) {
-        if self.is_anonymous() && self.entry.outcome == UNFINISHED {
+        if self.is_anonymous && self.entry.outcome == UNFINISHED {
             self.auditor.refuse(std::mem::take(&mut self.entry), &self.context);
         }
     }
 }
 
 impl AuditedCall {
-    /// Anybody may try to join.
-    fn is_anonymous(&self) -> bool {
-        self.context.peer == Peer::Anonymous
+    /// Writes the first entry.
+    async fn start(
+        auditor: Arc<Auditor>,
+        entry: RecordEntry,
+        context: CallContext,
+        is_anonymous: bool,
+    ) -> Self {
+        let mut call = Self { auditor, entry, context, began: Instant::now(), is_anonymous };
+        if !is_anonymous {
+            call.auditor.recorder.append(&mut call.entry).wait().await;
+        }
+
+        call
     }
 
-    async fn end(mut self, trailers: &HeaderMap) {
-        self.entry.outcome =
-            Status::from_header_map(trailers).map_or_else(|| OK.to_owned(), |status| outcome(&status));
+    /// Writes the second entry.
+    async fn end(mut self, outcome: String) {
+        self.entry.outcome = outcome;
         self.entry.duration_us = self.began.elapsed().as_micros() as u64;
-        if self.is_anonymous() && self.entry.outcome != OK {
+        if self.is_anonymous && self.entry.outcome != OK {
             return self.auditor.refuse(std::mem::take(&mut self.entry), &self.context);
         }
 
@@ -216,13 +289,17 @@ impl AuditedCall {
             let ended = trailers.and_then(|trailers| Some((call.take()?, trailers)));
             async move {
                 if let Some((call, trailers)) = ended {
-                    call.end(&trailers).await;
+                    call.end(outcome_of_trailers(&trailers)).await;
                 }
                 frame
             }
         });
         Body::new(StreamBody::new(frames))
     }
+}
+
+fn outcome_of_trailers(trailers: &HeaderMap) -> String {
+    Status::from_header_map(trailers).map_or_else(|| OK.to_owned(), |status| outcome(&status))
 }
 
 fn outcome(status: &Status) -> String {
@@ -247,7 +324,8 @@ fn caller(context: &CallContext) -> String {
         (Peer::Local { same_user: true }, _) => "the coordinator's own user".to_owned(),
         (_, Some(key)) => format!("API key {key}"),
         (Peer::Local { .. }, None) => "another user of the coordinator's machine".to_owned(),
-        (Peer::Unchecked | Peer::Anonymous | Peer::Unencrypted, None) => "anonymous".to_owned(),
+        (_, None) if context.user.is_some() => "a user of a tenant".to_owned(),
+        (Peer::Unchecked | Peer::Anonymous | Peer::Unencrypted, None) => ANONYMOUS.to_owned(),
     }
 }
 

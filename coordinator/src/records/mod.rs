@@ -5,5 +5,5 @@ mod actions;
 mod audit;
 mod service;
 
-pub(crate) use audit::{Audited, Auditor};
+pub(crate) use audit::{Audited, Auditor, ConsoleAction};
 pub(crate) use service::Service;

@@ -1,8 +1,9 @@
 //! Log files of child processes.
 #![expect(clippy::disallowed_methods, reason = "a child process gets its log as a file")]
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// How much of a log [`read_tail`] reads.
@@ -11,9 +12,17 @@ const TAIL_BYTES: u64 = 16 * 1024;
 /// The length at which a log is rotated. With its predecessor it takes twice as much.
 const MAX_LOG_BYTES: u64 = 16 << 20;
 
-/// Opens a log for a child process, which appends to it.
+/// The mode of a log. An engine's log is not redacted, and may quote prompts.
+const OWNER_ONLY: u32 = 0o600;
+
+/// Opens a log for a child process, which appends to it. Only its owner can read it.
 pub fn open_for_append(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+    let log = OpenOptions::new().create(true).append(true).mode(OWNER_ONLY).open(path)?;
+
+    // Releases up to 0.1.5 followed the umask. A file system without modes must not keep a process from starting.
+    let _ = log.set_permissions(Permissions::from_mode(OWNER_ONLY));
+
+    Ok(log)
 }
 
 /// Returns the end of a log, at most 16 KiB.
@@ -61,6 +70,19 @@ mod tests {
         let end = read_tail(&path).expect("the end");
         assert_eq!(end.len() as u64, TAIL_BYTES);
         assert!(end.ends_with(b"the end"));
+    }
+
+    #[test]
+    fn a_log_of_an_earlier_release_is_closed_to_other_users() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("log");
+        File::create(&path)
+            .and_then(|log| log.set_permissions(Permissions::from_mode(0o644)))
+            .expect("a log");
+
+        let mode = open_for_append(&path).and_then(|log| log.metadata()).expect("a log").permissions().mode();
+
+        assert_eq!(mode & 0o777, OWNER_ONLY);
     }
 
     #[test]

@@ -2,7 +2,8 @@
 
 use helixflow_proto::v1::console_service_client::ConsoleServiceClient;
 use helixflow_proto::v1::{
-    CreateSignInLinkRequest, ListPeopleRequest, PersonSummary, RevokePersonRequest, SignInLink,
+    CreateSignInLinkRequest, ListPeopleRequest, PersonSummary, RevocationReport, RevokePersonRequest,
+    SignInLink,
 };
 
 use crate::endpoints::Client;
@@ -26,9 +27,17 @@ impl Client {
         Ok(self.call(ListPeopleRequest {}, CallKind::ReadOnly, call).await?.0.people)
     }
 
-    /// Ends all sign-ins of a person, and revokes their keys.
+    /// Ends all sign-ins of a person, revokes their keys, and cancels their batches.
     pub async fn revoke_person(&self, name: String) -> Result<(), ClientError> {
+        self.revoke_person_with_report(name).await.map(drop)
+    }
+
+    /// Revokes a person, and returns what has ended and what is left. Coordinators before 0.1.6 give no report.
+    pub async fn revoke_person_with_report(
+        &self,
+        name: String,
+    ) -> Result<Option<RevocationReport>, ClientError> {
         let call = async |channel, request| ConsoleServiceClient::new(channel).revoke_person(request).await;
-        self.call(RevokePersonRequest { name }, CallKind::UnnumberedWrite, call).await.map(drop)
+        Ok(self.call(RevokePersonRequest { name }, CallKind::UnnumberedWrite, call).await?.0.report)
     }
 }

@@ -7,7 +7,8 @@ use helixflow_proto::v1::{
     AddAuthorityRequest, CloseClusterRequest, CreateJoinTokenRequest, DescribeBinaryRequest,
     DescribeBinaryResponse, EnrollRequest, IssueAccessTokenRequest, IssuedCertificate, JoinRequest,
     JoinResponse, JoinToken, ListJoinTokensRequest, ProveAuthoritiesRequest, ProvenAuthorities, RenewRequest,
-    RevokeAccessTokenRequest, RevokeCertificatesRequest, RevokeJoinTokenRequest, WatchTrustRequest,
+    RevocationReport, RevokeAccessTokenRequest, RevokeCertificatesRequest, RevokeJoinTokenRequest,
+    WatchTrustRequest,
 };
 
 use crate::endpoints::Client;
@@ -144,10 +145,19 @@ impl Client {
 
     /// Refuses all certificates that a coordinator or a node, named by its number, or an operator has until now.
     pub async fn revoke_certificates(&self, role: Role, name: &str) -> Result<(), ClientError> {
+        self.revoke_certificates_with_report(role, name).await.map(drop)
+    }
+
+    /// Revokes certificates. For an admin, it returns what has ended with them and what is left, unless the coordinator is before 0.1.6.
+    pub async fn revoke_certificates_with_report(
+        &self,
+        role: Role,
+        name: &str,
+    ) -> Result<Option<RevocationReport>, ClientError> {
         let request = RevokeCertificatesRequest { role: role.to_string(), name: name.to_owned() };
         let call =
             async |channel, request| IdentityServiceClient::new(channel).revoke_certificates(request).await;
-        self.call(request, CallKind::UnnumberedWrite, call).await.map(drop)
+        Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.report)
     }
 
     /// Refuses everybody without a certificate in a cluster that was open.

@@ -39,7 +39,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 47] = [
+const TABLE: [Row; 50] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "CountTokens", "ListModels", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -50,6 +50,9 @@ const TABLE: [Row; 47] = [
     row("helixflow.v1.BatchService", CLIENTS, &["CreateBatch", "GetBatch", "ListBatches", "CancelBatch", "ReadFile"]),
     row("helixflow.v1.BatchPartService", &[Coordinator], &["PutPart", "GetPart"]),
     row("helixflow.v1.ResponseService", &[Coordinator], &["FindResponse"]),
+    row("helixflow.v1.ExplanationService", &[Coordinator], &["FindExplanation"]),
+    row("helixflow.v1.EngineNetworkService", &[Coordinator], &["ListNetworkedEngines"]),
+    row("helixflow.v1.EngineNetworkService", &[Node], &["ListAddresses"]),
     row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine", "PrepareImage"]),
     row("helixflow.v1.PipelineService", &[Node], &["Compute"]),
     row("helixflow.v1.PrefillService", &[Node], &["Prefill"]),

@@ -102,6 +102,7 @@ mod replicas_follow_the_demand;
 mod replicas_own_their_gpus;
 mod requests_and_actions_are_recorded;
 mod requests_go_on_without_leader_or_quorum;
+mod revoked_people_are_locked_out;
 mod sampling_parameters_take_effect;
 mod sdk_versions_follow_the_document;
 mod services_run_under_systemd;

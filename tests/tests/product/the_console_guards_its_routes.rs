@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::{TINY_MODEL, TestCluster};
 use helixflow_tests::http::exchange;
-use helixflow_tests::program::{check_refusal, stdout_of};
+use helixflow_tests::program::{check_refusal, run_with, stdout_of};
 use helixflow_tests::workspace_root;
 use serde_json::{Value, json};
 
@@ -129,6 +129,39 @@ fn every_route_has_a_row_and_admits_only_its_role_and_its_own_origin() -> Result
     }
     assert_eq!(call(&api, "GET /console/me", admin, "", &Value::Null)?.0, 401, "the session is signed out");
     Ok(())
+}
+
+/// A client explains a request at a coordinator that has not served it, and a client of another tenant does not.
+fn check_explanation(cluster: &TestCluster, served_by: &str, asked: u8) -> Result<()> {
+    let key = |tenant| stdout_of(cluster.run(&["key", "create", tenant])?).map(|key| key.trim().to_owned());
+    let own = key("explained")?;
+    let foreign = key("foreign")?;
+
+    let request = json!({ "model": TINY_MODEL, "prompt": "a", "max_tokens": 1 });
+    let send = |_: &TestCluster| {
+        call(served_by, "POST /v1/completions", &own, "Via: proxy\r\nX-Request-Id: asked-about\r\n", &request)
+    };
+    cluster.wait_for("an answer", |cluster| send(cluster).is_ok_and(|(status, _)| status == 200))?;
+
+    let authorities = cluster.data_dir().join("authorities-of-a-client.pem");
+    std::fs::write(&authorities, stdout_of(cluster.run(&["certificate", "authorities"])?)?)?;
+    let endpoint = cluster.endpoints()?.remove(usize::from(asked - 1));
+    let explain = |key: &str| {
+        let variables =
+            [("HELIXFLOW_API_KEY", key), ("HELIXFLOW_AUTHORITIES", &authorities.to_string_lossy())];
+        run_with(&["explain", "asked-about", "--endpoint", &endpoint], "", &variables)
+    };
+
+    cluster.wait_for("the explanation", |_| {
+        explain(&own).and_then(stdout_of).is_ok_and(|steps| steps.contains("is picked"))
+    })?;
+    check_refusal(&explain(&foreign)?, 1, &["no coordinator remembers"])
+}
+
+#[test]
+fn a_client_explains_only_its_tenants_requests_at_any_coordinator() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators=3", "--nodes=1"])?;
+    check_explanation(&cluster, &api(&cluster, 1)?, 2)
 }
 
 #[test]

@@ -20,15 +20,20 @@ fn openssl(folder: &Path, arguments: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Serves the public half of a new key, and returns the server with the URL of its keys.
-fn start_issuer(folder: &Path) -> Result<(TestProcess, String)> {
-    issue_certificate(folder, Some("IP:127.0.0.1"))?;
+/// Creates the key with which [`sign`] signs, and returns its public half as a key set.
+pub(crate) fn new_key_set(folder: &Path) -> Result<String> {
     stdout_of(openssl(folder, "genrsa -out signing.key 2048")?.output()?)?;
 
     let modulus = stdout_of(openssl(folder, "rsa -in signing.key -noout -modulus")?.output()?)?;
     let modulus = BASE64_URL_SAFE_NO_PAD.encode(hex::decode(modulus.trim().trim_start_matches("Modulus="))?);
-    let keys = json!({ "keys": [{ "kty": "RSA", "use": "sig", "kid": "a", "n": modulus, "e": "AQAB" }] })
-        .to_string();
+    Ok(json!({ "keys": [{ "kty": "RSA", "use": "sig", "kid": "a", "n": modulus, "e": "AQAB" }] }).to_string())
+}
+
+/// Serves the public half of a new key, and returns the server with the URL of its keys.
+fn start_issuer(folder: &Path) -> Result<(TestProcess, String)> {
+    issue_certificate(folder, Some("IP:127.0.0.1"))?;
+
+    let keys = new_key_set(folder)?;
     std::fs::write(
         folder.join("keys"),
         format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{keys}", keys.len()),
@@ -42,7 +47,7 @@ fn start_issuer(folder: &Path) -> Result<(TestProcess, String)> {
     Ok((server, format!("https://{address}/keys")))
 }
 
-fn sign(folder: &Path, mut claims: Value) -> Result<String> {
+pub(crate) fn sign(folder: &Path, mut claims: Value) -> Result<String> {
     claims["aud"] = "helixflow".into();
     claims["exp"] = (Env::real().wall_clock.now_unix_ms() / 1000 + 3600).into();
 

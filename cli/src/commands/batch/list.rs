@@ -45,7 +45,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     } else if batches.is_empty() {
         terminal::message("no batches found");
     } else {
-        let columns = ["batch", "tenant", "model", "status", "answered", "failed", "created", "reason"];
+        let columns =
+            ["batch", "tenant", "user", "model", "status", "answered", "failed", "created", "reason"];
         terminal::line(terminal::table(&columns).add_rows(batches.iter().map(cells)).trim_fmt())?;
     }
 
@@ -57,14 +58,16 @@ fn reason(batch: &BatchProgress) -> Option<&str> {
     Some(&batch.reason).filter(|reason| !reason.is_empty()).or(batch.errors.first()).map(String::as_str)
 }
 
-fn cells(batch: &BatchProgress) -> [String; 8] {
+fn cells(batch: &BatchProgress) -> [String; 9] {
     let BatchProgress { id, tenant, model, status, completed, total, failed, .. } = batch;
     let answered = format!("{completed}/{total}");
     let created = time::format(batch.created_unix_ms.cast_signed());
+    let user = if batch.user.is_empty() { "–" } else { &batch.user };
     let model = if model.is_empty() { "–" } else { model };
     [
         id.as_str(),
         tenant,
+        user,
         model,
         status,
         &answered,
@@ -83,6 +86,6 @@ fn to_json(batch: &BatchProgress) -> Value {
     json!({
         "id": id, "tenant": tenant, "model": Some(model).filter(|model| !model.is_empty()), "status": status, "reason": reason(batch),
         "total": total, "completed": completed, "failed": failed, "tokens": tokens, "ignored_fields": ignored_fields,
-        "created": created, "deadline": deadline,
+        "created": created, "deadline": deadline, "user": Some(&batch.user).filter(|user| !user.is_empty()),
     })
 }

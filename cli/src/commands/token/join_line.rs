@@ -37,10 +37,12 @@ pub(super) fn render(binary: &DescribeBinaryResponse, token: &str) -> String {
         Some(format!(
             r#"echo "{sha256}  $f" | sha256sum -c --status || fail "the binary has another SHA-256 and was not run: print a new command if the coordinator was upgraded""#
         )),
-        Some(format!(r#"chmod 700 $f; $f join {coordinator} --token {token} --install "$@""#)),
+        Some(format!(r#"chmod 700 $f; $f join {coordinator} --token - --install "$@""#)),
     ];
     let script = steps.into_iter().flatten().collect::<Vec<_>>().join("; ");
-    format!(r#"$([ "$(id -u)" = 0 ] || echo sudo) sh -ec {} helixflow"#, shell_word(&script))
+
+    // Other users can read the arguments of sudo and sh, but `echo` is a part of the shell.
+    format!(r#"echo {token} | $([ "$(id -u)" = 0 ] || echo sudo) sh -ec {} helixflow"#, shell_word(&script))
 }
 
 #[cfg(test)]
@@ -61,6 +63,19 @@ mod tests {
         assert_eq!(output.status.code(), Some(1));
 
         String::from_utf8(output.stderr).unwrap()
+    }
+
+    #[test]
+    fn the_token_is_no_argument_of_any_program() {
+        let line = render(&DescribeBinaryResponse::default(), "node.secret.ca");
+        let shown = format!(r#"id() {{ echo 0; }}; sh() {{ echo "$@"; echo "input: $(cat)"; }}; {line}"#);
+
+        let output =
+            String::from_utf8(Command::new("sh").args(["-c", &shown]).output().unwrap().stdout).unwrap();
+        let (arguments, input) = output.split_once("input: ").unwrap();
+
+        assert!(!arguments.contains("secret"), "{arguments}");
+        assert_eq!(input.trim(), "node.secret.ca");
     }
 
     #[test]

@@ -87,6 +87,7 @@ pub(crate) fn progress(batch: &BatchRecord) -> BatchProgress {
             .map(|problem| format!("line {}: {}", problem.line, problem.message))
             .collect(),
         tenant: batch.tenant.to_string(),
+        user: batch.user.clone().unwrap_or_default(),
         model: batch.model.clone().unwrap_or_default(),
         reason: reasons.join("; "),
         created_unix_ms: batch.created.0,

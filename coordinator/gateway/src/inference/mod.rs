@@ -27,6 +27,7 @@ use crate::admission::ticket::Ticket;
 use crate::dispatch::attempts::BatchLine;
 use crate::dispatch::model_name::ModelName;
 use crate::dispatch::{Dispatch, rerank};
+use crate::nodes::explanations::PeerExplanations;
 use crate::request::error::RequestError;
 use crate::request::limits::check_length;
 use crate::request::target::Target;
@@ -43,11 +44,17 @@ const MAX_START_BYTES: usize = 64 << 10;
 pub(crate) struct Inference {
     dispatch: Arc<Dispatch>,
     env: Env,
+    /// `None` if only this coordinator's requests are explained.
+    peers: Option<Arc<PeerExplanations>>,
 }
 
 impl Inference {
     pub(crate) fn new(dispatch: Arc<Dispatch>, env: Env) -> Self {
-        Self { dispatch, env }
+        Self { dispatch, env, peers: None }
+    }
+
+    pub(crate) fn with_peers(self, peers: PeerExplanations) -> Self {
+        Self { peers: Some(Arc::new(peers)), ..self }
     }
 
     /// Returns the ticket of a request that has been authenticated. Whoever creates it has to record the request's refusal.
@@ -215,6 +222,18 @@ impl Inference {
     /// Returns this gateway's decisions for a recent request.
     pub(crate) fn decisions(&self, request_id: &str, context: &CallContext) -> Option<ExplainResponse> {
         self.dispatch.log.explain(request_id, context)
+    }
+
+    /// Returns the decisions of another coordinator to a client. Admins and viewers ask each coordinator themselves.
+    pub(crate) async fn decisions_of_peers(
+        &self,
+        request_id: &str,
+        context: &CallContext,
+    ) -> Option<ExplainResponse> {
+        let peers = self.peers.as_ref().filter(|_| !context.sees_all_tenants())?;
+        let snapshot = self.dispatch.current.load_full();
+
+        peers.find(&snapshot.state, request_id, context).await
     }
 
     /// Whether a request may have to wait until its model has started.

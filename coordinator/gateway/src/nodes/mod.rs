@@ -11,6 +11,7 @@
 //! detours             whether the calls to a node go through another gateway
 //! replies             reads the messages of such a call
 //! refusal             a node's errors, and which of them another replica may avoid
+//! explanations        asks the other coordinators about a request
 //! circuit_breaker     avoids nodes that did not respond recently
 //! silence_timer       the idle timeout of a stream from a node
 //! when_woken          keeps timers out of the way of tokens
@@ -21,6 +22,7 @@ pub(crate) mod channels;
 pub(crate) mod circuit_breaker;
 pub(crate) mod coordinators;
 mod detours;
+pub(crate) mod explanations;
 mod own_requests;
 pub(crate) mod prefixes;
 pub(crate) mod refusal;

@@ -164,6 +164,7 @@ fn a_key_without_a_tenant_or_with_a_duplicate_secret_is_found() {
         expires: None,
         read_only: false,
         owner: None,
+        creator: None,
     };
 
     let put = |state: &mut ClusterState| {

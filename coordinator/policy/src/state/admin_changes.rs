@@ -101,6 +101,9 @@ fn describe_people_change(change: &PeopleChange) -> Option<String> {
     match change {
         PeopleChange::AddKey { id, .. } => Some(format!("created the key {id} in the console")),
         PeopleChange::Revoke(name) => Some(format!("revoked the person {name}")),
+        PeopleChange::RevokeAccount(_) | PeopleChange::LeaveGroups(..) => {
+            Some("revoked the keys of a person who had left a group at the identity provider".to_owned())
+        }
         PeopleChange::Add(..) | PeopleChange::UseLink { .. } | PeopleChange::SignOut(_) => None,
     }
 }

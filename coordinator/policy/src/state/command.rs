@@ -359,7 +359,7 @@ pub enum Command {
         /// Its number.
         added: u64,
     },
-    /// Refuses the certificates of a holder that were issued until now.
+    /// Refuses the certificates of a holder that were issued until now. An admin's sign-ins, links and own keys end with them.
     RevokeCertificates {
         /// The holder.
         identity: Identity,

@@ -50,7 +50,8 @@ const RELEASE_0_1_5: FeatureLevel = FeatureLevel(12);
 pub(super) const POOLS: FeatureLevel = RELEASE_0_1_5;
 /// The level of release 0.1.6: recipes have chat settings and reserves, the state has a log of problems, stops name their evidence,
 /// decisions name their term, the clock can be set back, a restored cluster adopts engines, blocks cover conversations and can be lifted,
-/// admins restart replicas, the leader checks each replica, versions have images and engine checks, and crashes halt rollouts.
+/// admins restart replicas, the leader checks each replica, versions have images and engine checks, crashes halt rollouts,
+/// people have accounts, and credentials name the admin who has created them.
 const RELEASE_0_1_6: FeatureLevel = FeatureLevel(13);
 
 impl Command {
@@ -75,6 +76,9 @@ impl Command {
             Self::RecordFinding { finding: Finding::Crash { .. } | Finding::Measurement(_), .. } => {
                 RELEASE_0_1_6
             }
+            Self::ChangePeople { change } if change.has_accounts() => RELEASE_0_1_6,
+            Self::PutKey { key, .. } if key.creator.is_some() => RELEASE_0_1_6,
+            Self::AddJoinToken { token, .. } if token.creator.is_some() => RELEASE_0_1_6,
             Self::Decision { command, .. } => command.level().max(RELEASE_0_1_6),
             Self::SetRecipe { .. }
             | Self::BlockRequest { .. }
@@ -300,6 +304,16 @@ impl ClusterState {
 
     /// Whether every coordinator can store the engine check of a version, and the crashes of its rollout.
     pub fn checks_engines(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator knows people by their accounts, and can store who has created a link, a key or a join token.
+    pub fn knows_accounts(&self) -> bool {
+        self.feature_level() >= RELEASE_0_1_6
+    }
+
+    /// Whether every coordinator keeps a reserve of the monthly counts for each tenant.
+    pub(super) fn reserves_monthly_counts(&self) -> bool {
         self.feature_level() >= RELEASE_0_1_6
     }
 

@@ -94,7 +94,7 @@ pub use limits::{
 pub use model_memory::ModelMemory;
 pub(crate) use models::is_same_model;
 pub use outcome::{CommandOutcome, CommandRefusal, Field, Resource};
-pub use people::{ConsoleRole, KeyOwner, PeopleChange, Person, SignIn};
+pub use people::{AccountId, ConsoleRole, Inviter, KeyOwner, PeopleChange, Person, Revocation, SignIn};
 use pools::FurtherPool;
 pub use pools::ReplicaPool;
 pub use power::{PowerBudgets, PowerShare, ShareChanges};

@@ -9,6 +9,10 @@ use super::members::check_limit;
 use super::outcome::{Field, Resource};
 use super::{ClusterState, CommandOutcome, CommandRefusal, MAX_CONSUMERS, MAX_USAGES, SharedMap};
 
+/// The users of each tenant whose monthly tokens are counted even when other tenants have filled the table. With the most tenants, the
+/// table then has four times its limit.
+const RESERVED_USERS: usize = 48;
+
 /// The most that may be used; without end where it is `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
@@ -110,6 +114,35 @@ pub(crate) struct Quotas {
     pub(super) used: SharedMap<Consumer, u64>,
 }
 
+impl Quotas {
+    /// Moves what a person has used in this month to their new name.
+    pub(super) fn rename_user(&mut self, tenant: &TenantId, earlier: &str, name: &str) {
+        let earlier = Consumer::User(tenant.clone(), earlier.to_owned());
+        let Some(tokens) = self.used.get(&earlier).copied() else { return };
+
+        self.used.remove_mut(&earlier);
+        self.add(Consumer::User(tenant.clone(), name.to_owned()), tokens);
+    }
+
+    fn add(&mut self, consumer: Consumer, tokens: u64) {
+        let known = self.used.get(&consumer).copied().unwrap_or(0);
+        self.used.insert_mut(consumer, known.saturating_add(tokens));
+    }
+
+    /// Whether the table takes a consumer. Beyond its limit, a tenant's new users are counted only within `reserved_users`.
+    fn has_room_for(&self, consumer: &Consumer, reserved_users: usize) -> bool {
+        let Consumer::User(tenant, _) = consumer else { return true };
+        if self.used.size() < MAX_CONSUMERS || self.used.contains_key(consumer) {
+            return true;
+        }
+
+        let from_first_user = self.used.range(Consumer::User(tenant.clone(), String::new())..);
+        let users =
+            from_first_user.take_while(|(other, _)| matches!(other, Consumer::User(of, _) if of == tenant));
+        users.take(reserved_users).count() < reserved_users
+    }
+}
+
 impl ClusterState {
     /// The quotas of tenants; those without any are absent.
     pub fn quotas(&self) -> &SharedMap<TenantId, TenantQuotas> {
@@ -185,27 +218,43 @@ impl ClusterState {
         tokens: Vec<(Consumer, u64)>,
     ) -> Result<CommandOutcome, CommandRefusal> {
         check_limit(tokens.len().saturating_sub(1), MAX_USAGES, Resource::Usages)?;
-        let Quotas { tenants, month: current, used } = &mut self.quotas;
         if tokens.iter().any(|(consumer, _)| consumer.has_too_long_a_name()) {
             return Err(CommandRefusal::InvalidField { field: Field::Usage });
         }
 
         // Also an earlier one: a clock that was ahead once must not count for long.
-        if month != *current {
-            *current = month;
-            *used = SharedMap::default();
+        if month != self.quotas.month {
+            self.quotas.month = month;
+            self.quotas.used = SharedMap::default();
         }
 
+        let has_reserves = self.reserves_monthly_counts();
+        if has_reserves && self.quotas.used.size() >= MAX_CONSUMERS {
+            self.forget_counts_of_revoked_keys();
+        }
+
+        let reserved_users = if has_reserves { RESERVED_USERS } else { 0 };
         for (consumer, tokens) in tokens {
-            let known = used.get(&consumer).copied();
-            let has_room = !matches!(consumer, Consumer::User(..)) || used.size() < MAX_CONSUMERS;
-            // A removed tenant has none, and beyond the limit new users are not counted.
-            if tenants.contains_key(consumer.tenant()) && (known.is_some() || has_room) {
-                used.insert_mut(consumer, known.unwrap_or(0).saturating_add(tokens));
+            // A removed tenant has no counts.
+            if self.quotas.tenants.contains_key(consumer.tenant())
+                && self.quotas.has_room_for(&consumer, reserved_users)
+            {
+                self.quotas.add(consumer, tokens);
             }
         }
 
         Ok(CommandOutcome::Applied)
+    }
+
+    /// Makes room in the monthly counts. People who take a new key for each job would otherwise fill them.
+    fn forget_counts_of_revoked_keys(&mut self) {
+        let is_revoked =
+            |consumer: &&Consumer| matches!(consumer, Consumer::Key(_, id) if !self.keys().contains_key(id));
+        let revoked: Vec<Consumer> = self.quotas.used.keys().filter(is_revoked).cloned().collect();
+
+        for consumer in &revoked {
+            self.quotas.used.remove_mut(consumer);
+        }
     }
 
     pub(super) fn remove_quotas(&mut self, tenant: &TenantId) {

@@ -46,6 +46,9 @@ pub struct Key {
     /// The person who has created it in the console.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<super::KeyOwner>,
+    /// The admin who has created it, or has invited its owner: the name in their certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
 }
 
 /// The SHA-256 of a key's secret.
@@ -77,7 +80,7 @@ impl KeyTable {
         self.by_id.insert_mut(id, key);
     }
 
-    fn remove(&mut self, id: &KeyId) -> bool {
+    pub(super) fn remove(&mut self, id: &KeyId) -> bool {
         let Some(key) = self.by_id.get(id) else { return false };
         self.by_digest.remove_mut(&key.digest);
         self.by_id.remove_mut(id)

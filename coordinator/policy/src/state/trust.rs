@@ -75,6 +75,9 @@ pub struct JoinToken {
     pub uses: u32,
     /// When it ends.
     pub expires: UnixMillis,
+    /// The admin who has created it: the name in their certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
 }
 
 impl ClusterTrust {
@@ -239,6 +242,10 @@ impl ClusterState {
         let identity = identity.anywhere();
         if !self.trust.revoked.contains_key(&identity) {
             check_limit(self.trust.revoked.len(), MAX_REVOKED, Resource::RevokedCertificates)?;
+        }
+
+        if identity.role == Role::Operator {
+            self.revoke(self.revocation_of_admin(&identity.name));
         }
 
         self.trust.revoked.insert(identity, self.certificate_number(self.epoch));

@@ -1,6 +1,7 @@
 //! Tests of the cluster's decisions through the crate's public interface: one file for each topic.
 #![cfg(test)]
 
+mod accounts;
 mod adapters;
 mod apply;
 mod attempts;

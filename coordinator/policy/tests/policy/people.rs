@@ -14,10 +14,16 @@ fn digest(number: u8) -> KeyDigest {
 }
 
 fn add(number: u8, name: &str, of: &str, role: ConsoleRole, is_link: bool) -> PeopleChange {
-    let person = Person { name: name.to_owned(), tenant: tenant(of), role };
+    let person = Person { name: name.to_owned(), tenant: tenant(of), role, account: None };
     PeopleChange::Add(
         digest(number),
-        SignIn { person, expires: UnixMillis(END + u64::from(number)), is_link },
+        SignIn {
+            person,
+            expires: UnixMillis(END + u64::from(number)),
+            is_link,
+            groups: Vec::new(),
+            inviter: None,
+        },
     )
 }
 

@@ -299,7 +299,14 @@ fn any_change_of_trust() -> impl Strategy<Value = Command> {
         }),
         (0..3_u8, role, prop::option::of(any_region()), 0..3_u32).prop_map(
             move |(secret, role, region, uses)| {
-                let token = JoinToken { name: None, role, region, uses, expires: UnixMillis(u64::MAX) };
+                let token = JoinToken {
+                    name: None,
+                    creator: None,
+                    role,
+                    region,
+                    uses,
+                    expires: UnixMillis(u64::MAX),
+                };
                 Command::AddJoinToken { digest: digest(secret), token }
             }
         ),
@@ -311,21 +318,31 @@ fn any_change_of_trust() -> impl Strategy<Value = Command> {
 }
 
 fn any_change_of_people() -> impl Strategy<Value = Command> {
-    use helixflow_policy::state::{PeopleChange, Person, SignIn};
+    use helixflow_policy::state::{AccountId, Inviter, PeopleChange, Person, SignIn};
 
     let digest = || (0..3_u8).prop_map(|secret| KeyDigest([secret; 32]));
-    (0..8_u8, digest(), digest(), any_tenant(), any_key_id(), "[ab]").prop_map(
+    (0..10_u8, digest(), digest(), any_tenant(), any_key_id(), "[abA]").prop_map(
         |(kind, first, second, tenant, id, name)| {
             let expires = UnixMillis(u64::MAX);
+            let account = AccountId(second);
             let change = match kind {
                 0..3 => PeopleChange::Add(
                     first,
                     SignIn {
-                        person: Person { name, tenant, role: Default::default() },
+                        groups: Vec::from_iter((kind == 2).then(|| name.clone())),
+                        inviter: (kind == 0).then(|| Inviter { name: name.clone(), certificate: 1 }),
+                        person: Person {
+                            name,
+                            tenant,
+                            role: Default::default(),
+                            account: (kind == 2).then_some(account),
+                        },
                         expires,
                         is_link: kind == 0,
                     },
                 ),
+                8 => PeopleChange::RevokeAccount(account),
+                9 => PeopleChange::LeaveGroups(account, [name].into()),
                 3 => PeopleChange::UseLink { link: first, sign_in_digest: second, expires },
                 4 => PeopleChange::SignOut(first),
                 5 => PeopleChange::Revoke(name),
@@ -474,7 +491,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         3 => any_rule_for_tenants(),
         2 => (any_key_id(), any_tenant(), 0..3_u8).prop_map(|(id, tenant, secret)| Command::PutKey {
             id,
-            key: Key { tenant, digest: KeyDigest([secret; 32]), expires: None, read_only: false, owner: None },
+            key: Key { tenant, digest: KeyDigest([secret; 32]), expires: None, read_only: false, owner: None, creator: None },
         }),
         1 => any_key_id().prop_map(|id| Command::RemoveKey { id }),
         1 => Just(Command::OpenSession),

@@ -22,6 +22,7 @@ fn put(state: &mut ClusterState, id: &TenantId, name: &str, expected: Option<u64
 
 fn put_key(state: &mut ClusterState, id: &str, of: &str, secret: [u8; 32]) -> CommandOutcome {
     let key = Key {
+        creator: None,
         tenant: tenant(of),
         digest: KeyDigest(secret),
         expires: Some(UnixMillis(1)),

@@ -62,6 +62,7 @@ fn a_join_token_is_valid_as_often_as_long_and_where_it_says() {
     let mut state = cluster(&[]);
     register(&mut state, 1, "a");
     let token = JoinToken {
+        creator: None,
         name: None,
         role: Role::Coordinator,
         region: region("eu-1"),
@@ -131,7 +132,14 @@ fn no_secret_survives_an_emergency_rotation() {
         add_authority(&mut state, name, 1);
     }
 
-    let token = JoinToken { name: None, role: Role::Node, region: None, uses: 1, expires: UnixMillis(100) };
+    let token = JoinToken {
+        name: None,
+        creator: None,
+        role: Role::Node,
+        region: None,
+        uses: 1,
+        expires: UnixMillis(100),
+    };
     let secret = helixflow_policy::state::StreamSecret([1; 32]);
     for command in [
         Command::CloseCluster,

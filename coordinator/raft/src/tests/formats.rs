@@ -89,8 +89,14 @@ fn put(name: &str, expected: Option<Epoch>) -> Command {
 }
 
 fn put_key(id: &str, secret: u8, expires: Option<UnixMillis>) -> Command {
-    let key =
-        Key { tenant: tenant("t"), digest: KeyDigest([secret; 32]), expires, read_only: false, owner: None };
+    let key = Key {
+        tenant: tenant("t"),
+        digest: KeyDigest([secret; 32]),
+        expires,
+        read_only: false,
+        owner: None,
+        creator: None,
+    };
     Command::PutKey { id: KeyId::new(id).expect("a valid name"), key }
 }
 

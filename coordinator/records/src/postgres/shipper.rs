@@ -72,7 +72,7 @@ impl Shipper {
         }
     }
 
-    pub(crate) async fn run(mut self, logs: [&RecordLog; 4]) {
+    pub(crate) async fn run(mut self, logs: [&RecordLog; 5]) {
         loop {
             self.connect().await;
 
@@ -128,7 +128,7 @@ impl Shipper {
     }
 
     /// Sends some of each log. Returns whether more is left to do.
-    async fn round(&mut self, logs: [&RecordLog; 4]) -> Result<bool, DatabaseError> {
+    async fn round(&mut self, logs: [&RecordLog; 5]) -> Result<bool, DatabaseError> {
         let Some((place, _)) = self.connected else { return Ok(false) };
         let keys = EncryptionKeys::read(&self.config, self.env.disk.as_ref())?;
         let mut has_more = self.maintain(&keys).await;
@@ -210,7 +210,7 @@ impl Shipper {
         Ok(())
     }
 
-    fn measure(&self, logs: [&RecordLog; 4]) {
+    fn measure(&self, logs: [&RecordLog; 5]) {
         let mut waiting = 0;
         for segments in logs.map(RecordLog::segments) {
             for (_, path) in segments.list().unwrap_or_default() {

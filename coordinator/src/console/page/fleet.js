@@ -57,7 +57,9 @@ const quotaOf = (tenant, holder) => tenant.quotas?.[holder.replace("-", "_")];
 
 const editQuota = (holder) => (name, all) => ask({
   title: `Limits of ${name}, for ${HOLDERS[holder]}`,
-  text: "An empty field means no limit.",
+  text: holder === "each-key"
+    ? "An empty field means no limit. People create their own keys, each with a fresh limit: to limit them, set the same for each user."
+    : "An empty field means no limit.",
   fields: Object.entries(LIMITS).map(([key, label]) =>
     ({ name: key, label, type: "number", min: 0, value: quotaOf(all.find((one) => one.tenant === name), holder)?.[key] ?? undefined })),
   submit: "Save",
@@ -112,11 +114,14 @@ export const people = {
   actions: {
     revoke: (name) => ask({
       title: `Revoke ${name}`,
-      text: "The person is signed out everywhere, and loses their keys. To keep them out, also remove them from their groups at the identity provider.",
+      text: "The person is signed out everywhere, and loses their keys and their unfinished batches. To keep them out, also remove them from their groups at the identity provider.",
       submit: "Revoke",
       isDangerous: true,
       command: () => command(["console", "revoke", name]),
-      run: () => post("/console/people/revoke", { name }).then(() => `${name} is signed out, and has no keys any more.`),
+      run: () => post("/console/people/revoke", { name }).then((report) => {
+        const certificate = report.has_certificate ? " Their admin's certificate stays valid until `helixflow certificate revoke` ends it." : "";
+        return `${name} is signed out, and has no keys any more.${certificate}`;
+      }),
     }),
   },
 };

@@ -1,15 +1,18 @@
 //! The native gRPC inference service of `helixflow.v1`: converts its requests, and passes them to the request core.
 
+use helixflow_model::{Peer, TenantId};
 use helixflow_proto::context::{BodyNamesSpan, CallContext, IDEMPOTENCY_KEY, RESUMES};
-use helixflow_proto::error::Reason;
+use helixflow_proto::error::{Reason, invalid_argument};
+use helixflow_proto::v1::explanation_service_server::ExplanationService;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::inference_service_server::InferenceService;
 use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
 use helixflow_proto::v1::{
     ChatInput, ChatRequest, CountTokensResponse, EmbedRequest, EmbedResponse, ExplainRequest,
-    ExplainResponse, GenerateRequest, ListModelsRequest, ListModelsResponse, RerankRequest, RerankResponse,
-    ResumeRequest, Sampling, ShardTokenizeRequest, TokenizeRequest, TokenizeResponse,
+    ExplainResponse, FindExplanationRequest, GenerateRequest, ListModelsRequest, ListModelsResponse,
+    RerankRequest, RerankResponse, ResumeRequest, Sampling, ShardTokenizeRequest, TokenizeRequest,
+    TokenizeResponse,
 };
 use helixflow_records::entry::digest;
 use tonic::{Extensions, Request, Response, Status};
@@ -157,11 +160,12 @@ impl InferenceService for Inference {
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
         let context = CallContext::of(&request)?;
         let id = &request.get_ref().request_id;
-        let unknown = || {
-            let message = "this coordinator has no record of the request: ask the coordinator that served it";
-            RequestError::new(Reason::UnknownRequest, message)
+
+        let decisions = match self.decisions(id, context) {
+            Some(decisions) => Some(decisions),
+            None => self.decisions_of_peers(id, context).await,
         };
-        Ok(Response::new(self.decisions(id, context).ok_or_else(unknown)?))
+        Ok(Response::new(decisions.ok_or_else(unknown_request)?))
     }
 
     async fn embed(&self, mut request: Request<EmbedRequest>) -> Result<Response<EmbedResponse>, Status> {
@@ -175,6 +179,27 @@ impl InferenceService for Inference {
         let idempotency = idempotency(&request, &ticket.context);
         Ok(self.run_rerank(request.into_inner(), &ticket, idempotency).await?)
     }
+}
+
+#[tonic::async_trait]
+impl ExplanationService for Inference {
+    async fn find_explanation(
+        &self,
+        request: Request<FindExplanationRequest>,
+    ) -> Result<Response<ExplainResponse>, Status> {
+        let FindExplanationRequest { tenant, request_id } = request.get_ref();
+        let tenant =
+            TenantId::new(tenant.as_str()).map_err(|error| invalid_argument("tenant", error.to_string()))?;
+
+        // The answer is for a client, who sees less than the coordinator that calls.
+        let client = CallContext { tenant, peer: Peer::Anonymous, ..CallContext::of(&request)?.clone() };
+        Ok(Response::new(self.decisions(request_id, &client).ok_or_else(unknown_request)?))
+    }
+}
+
+fn unknown_request() -> RequestError {
+    let message = "this coordinator has no record of the request: ask the coordinator that served it";
+    RequestError::new(Reason::UnknownRequest, message)
 }
 
 /// Hashes the idempotency key of a call together with its caller, so that the keys of others do not matter.

@@ -22,6 +22,7 @@
 //! tokenize                      texts and chats to tokens, and back
 //! openapi                       describes all of it
 //! stored_responses              the responses that `previous_response_id` refers to
+//! connection                    tells a call where it comes from
 //! cors                          the web pages that may call it
 //! unread_body                   reads the rest of a request that is refused early
 //! events                        server-sent events
@@ -38,6 +39,7 @@ mod chat_tools;
 mod codex_catalog;
 mod completions;
 mod completions_reply;
+pub(crate) mod connection;
 mod content;
 pub(crate) mod cors;
 mod custom_tools;

@@ -181,6 +181,18 @@ impl BatchTable {
         before != (self.files.size(), self.batches.size(), self.uploads.size())
     }
 
+    /// Gives the unfinished batches of a person their new name.
+    pub(super) fn rename_user(&mut self, tenant: &TenantId, earlier: &str, name: &str) {
+        let own =
+            self.open().filter(|batch| batch.tenant == *tenant && batch.user.as_deref() == Some(earlier));
+        let renamed: Vec<BatchRecord> =
+            own.map(|batch| BatchRecord { user: Some(name.to_owned()), ..batch.clone() }).collect();
+
+        for batch in renamed {
+            self.batches.insert_mut(batch.id.clone(), batch);
+        }
+    }
+
     fn add_batch(&mut self, batch: BatchRecord) -> Result<(), CommandRefusal> {
         ensure(self.files.contains_key(&batch.input_id), "the file was deleted: upload it again")?;
         self.check_room(&batch.tenant)?;
@@ -282,6 +294,7 @@ impl ClusterState {
         change: BatchChange,
         now: UnixMillis,
     ) -> Result<CommandOutcome, CommandRefusal> {
+        let cancels_with_keys = self.knows_accounts();
         let table = &mut self.batches;
         let keys = self.keys.by_id();
         let check_key = |key: Option<KeyId>| {
@@ -311,6 +324,10 @@ impl ClusterState {
             }
             BatchChange::RemoveFile(id) if table.files.contains_key(&id) => drop(table.files.remove_mut(&id)),
             BatchChange::AddBatch(batch) if !table.batches.contains_key(&batch.id) => {
+                // The revocation of a person would miss a batch that arrives just after it.
+                if cancels_with_keys {
+                    check_key(batch.key.clone())?;
+                }
                 table.add_batch(*batch)?;
             }
             BatchChange::Step(id, step) => {

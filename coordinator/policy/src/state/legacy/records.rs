@@ -91,7 +91,7 @@ freeze_structs! {
 // Tenants and sessions.
 freeze_structs! {
     Tenant { display_name: String, revision: Epoch };
-    Key { tenant: TenantId, digest: KeyDigest, expires: Option<UnixMillis> } newer { read_only, owner };
+    Key { tenant: TenantId, digest: KeyDigest, expires: Option<UnixMillis> } newer { read_only, owner, creator };
     TenantSettings { regions: BTreeSet<Region>, max_staleness_s: Option<u32> } newer { max_priority };
     Quotas { tenants: SharedMap<TenantId, TenantQuotas>, month: Month, used: SharedMap<Consumer, u64> };
     TenantQuotas { tenant: Quota, each_user: Quota, each_key: Quota } newer { cached_token_percent };
@@ -112,7 +112,7 @@ freeze_structs! {
     };
     Authority { certificate: String, key: PrivateKey, certificate_life_ms: u64, added: u64, since: UnixMillis };
     Identity { role: Role, region: Option<Region>, name: String };
-    JoinToken { role: Role, region: Option<Region>, uses: u32, expires: UnixMillis } newer { name };
+    JoinToken { role: Role, region: Option<Region>, uses: u32, expires: UnixMillis } newer { name, creator };
     AccessTokens { keys: Vec<SigningKey>, revoked: BTreeMap<String, UnixMillis> };
     SigningKey { key: PrivateKey, added: Epoch, since: UnixMillis };
 }
