@@ -1,8 +1,10 @@
 //! Decodes what a coordinator sends to this node: its desired state, and the coordinators.
 
+use std::collections::BTreeMap;
+
 use helixflow_control::{AcceptedState, CheckedVersion, DesiredShard, DesiredState, StandbyOrders};
 use helixflow_env::net::check_address;
-use helixflow_model::{Epoch, Incarnation, ModelSpec, ReplicaId, VersionCheck, WeightsId};
+use helixflow_model::{Epoch, Incarnation, ModelSpec, NodeId, RankNode, ReplicaId, VersionCheck, WeightsId};
 use helixflow_proto::convert::{InvalidMessage, model_from_wire, model_to_wire};
 use helixflow_proto::v1;
 
@@ -56,6 +58,7 @@ pub(crate) fn standby_orders(
         wire.restarts.iter().map(|restart| (ReplicaId(restart.replica), restart.clears_cache)).collect();
 
     StandbyOrders {
+        engine_peers: if is_stale { BTreeMap::new() } else { engine_peers(desired, &wire.engine_peers) },
         assigned,
         prefetches,
         deployed,
@@ -66,6 +69,26 @@ pub(crate) fn standby_orders(
         // A coordinator that lags behind may not know the newest image.
         images: (wire.has_engine_checks && !is_stale).then(|| wire.deployed_images.into_iter().collect()),
     }
+}
+
+/// Returns the peers of each desired shard: the members of its group, and the nodes with which it exchanges KV caches.
+fn engine_peers(desired: &DesiredState, wire: &[v1::EnginePeers]) -> BTreeMap<ReplicaId, Vec<RankNode>> {
+    let decode = |peer: &v1::RankNode| RankNode {
+        node: NodeId(peer.node),
+        address: peer.address.clone(),
+        uuid: peer.uuid.clone(),
+    };
+
+    let mut all = BTreeMap::new();
+    for shard in &desired.shards {
+        let replica = shard.fence().replica;
+        let named = wire.iter().filter(|peers| peers.replica == replica.0).flat_map(|peers| &peers.nodes);
+        let members = shard.replica.group.iter().flat_map(|group| &group.members).cloned();
+
+        all.insert(replica, named.map(decode).chain(members).collect());
+    }
+
+    all
 }
 
 fn decode_checked_version(wire: v1::CheckedVersion) -> Option<CheckedVersion> {

@@ -1,10 +1,10 @@
 package helixflow.access
 
-title := "Every caller proves its rights"
+title := "Callers of the APIs prove their rights, and only peers reach the engines"
 
 controls := ["SOC 2 CC6.1", "SOC 2 CC6.2", "GDPR Art. 32(1)(b)"]
 
-evidence := ["coordinators", "join_tokens", "kv_cache_disks"]
+evidence := ["coordinators", "join_tokens", "kv_cache_disks", "networked_engines"]
 
 violations contains sprintf("%s lets anybody do anything: run `helixflow cluster secure`", [coordinator.name]) if {
 	some coordinator in input.coordinators
@@ -24,4 +24,21 @@ violations contains sprintf("a join token for the role %s is valid for too long:
 violations contains sprintf("%s is open to other users of the machine: set the mode of its folders to 700", [disk.name]) if {
 	some disk in input.kv_cache_disks
 	disk.exposed
+}
+
+violations contains sprintf("%s on %s has ports without a key that any machine reaches: %s", [engine.model, engine.node, remedy]) if {
+	some engine in input.networked_engines
+	not engine.behind_firewall
+	remedy := port_remedies[engine.purpose]
+}
+
+use_firewall := "set engine_firewall, run `helixflow check` there, and restart the model"
+
+# The node does not know who else reaches an external engine.
+port_remedies := {
+	"group": use_firewall,
+	"prefill": use_firewall,
+	"pulls": use_firewall,
+	"rendezvous": use_firewall,
+	"own_flags": "close them with a firewall of your own, and exempt this policy",
 }

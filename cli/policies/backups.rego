@@ -1,6 +1,6 @@
 package helixflow.backups
 
-title := "There is a recent backup, and it can be restored"
+title := "There is a recent backup, and it can be downloaded and decoded"
 
 controls := ["SOC 2 A1.2", "SOC 2 A1.3", "GDPR Art. 32(1)(c)"]
 

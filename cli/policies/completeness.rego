@@ -1,6 +1,6 @@
 package helixflow.completeness
 
-title := "Every coordinator and store was examined"
+title := "Every coordinator, store and node with engines was examined"
 
 controls := ["SOC 2 CC4.1", "GDPR Art. 32(1)(d)"]
 

@@ -1,6 +1,6 @@
 package helixflow.key_rotation
 
-title := "No key is used for too long"
+title := "The CA, the signing key, record keys and API keys are replaced in time"
 
 controls := ["SOC 2 CC6.1", "GDPR Art. 32(1)(a)"]
 

@@ -1,6 +1,6 @@
 package helixflow.residency
 
-title := "Requests, records and models stay in their permitted regions"
+title := "Requests, usage records and replicas stay in their permitted regions"
 
 controls := ["SOC 2 CC6.7", "GDPR Art. 44"]
 

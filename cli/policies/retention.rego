@@ -1,6 +1,6 @@
 package helixflow.retention
 
-title := "Nothing is kept for longer than it may be"
+title := "Records, scheduled backups, cached answers and KV caches are removed in time"
 
 controls := ["SOC 2 C1.2", "SOC 2 P4.2", "GDPR Art. 5(1)(e)"]
 

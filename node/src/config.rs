@@ -153,6 +153,10 @@ pub struct NodeConfig {
     /// The unprivileged user that attached engines run as, without the node's credentials. The default is the node's own user.
     #[serde(default)]
     pub engine_user: Option<String>,
+    /// Whether a table of nftables lets only the peers of a replica connect to its engine's ports. It needs `engine_user` and the program
+    /// `nft`, and applies to the engines that start from then on.
+    #[serde(default)]
+    pub engine_firewall: bool,
     /// The network interface, such as `ib0`, on which the engines of a group talk to each other. The default is the one through which
     /// this node reaches the other nodes of the group.
     #[serde(default)]
@@ -241,6 +245,12 @@ impl NodeConfig {
             return value("coordinators", error.to_string());
         }
 
+        if self.engine_firewall && self.engine_user.is_none() {
+            return value(
+                "engine_firewall",
+                "needs an engine_user: set that key, or remove this one".to_owned(),
+            );
+        }
         if self.kv_cache_max_age_s == 0 {
             return value("kv_cache_max_age_s", "is 0: use at least 1".to_owned());
         }

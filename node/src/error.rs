@@ -54,6 +54,9 @@ pub enum NodeError {
     /// The engines of an earlier run could not be stopped.
     #[error("cannot stop the node's engines; look for a process that hangs in the GPU driver")]
     Engines(#[source] io::Error),
+    /// The table of the engines' firewall could not be removed.
+    #[error("cannot remove the engines' firewall; `nft list tables` shows its table")]
+    Firewall(#[source] io::Error),
     /// The node must have GPUs, and has none.
     #[error("no GPU was found, and this node needs one: {0}. To run without one, set `require_gpus = false`")]
     NoGpu(String),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use helixflow_env::Env;
 
-use crate::attached::{SharedMemory, remove_containers, stop_engines};
+use crate::attached::{SharedMemory, remove_containers, remove_firewall, stop_engines};
 use crate::config::NodeConfig;
 use crate::device::{self, DriverProgram, HardwareGpus, Timeouts};
 use crate::error::NodeError;
@@ -46,6 +46,7 @@ pub fn stop_leftover_engines(data_dir: &Path, env: &Env) -> Result<usize, NodeEr
 
     StagingFolder::clear(data_dir, &[]);
     SharedMemory::remove_leftovers(data_dir, &[]);
+    remove_firewall(data_dir).map_err(NodeError::Firewall)?;
     Ok(count)
 }
 

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::attached::{
-    AttachedEngines, DiskTier, EngineConfig, has_engines, stop_engines, tie_engines_to_node,
+    AttachedEngines, DiskTier, EngineConfig, has_engines, remove_firewall, stop_engines, tie_engines_to_node,
 };
 use crate::config::{NodeConfig, Processor};
 use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
@@ -94,7 +94,7 @@ async fn run_until(
 
     let mut hardware = tokio::select! {
         found = find_gpus(hardware, &config, &env) => found?,
-        () = &mut shutdown => return stop_all_engines(&config).await,
+        () = &mut shutdown => return abandon_start(&config).await,
     };
     let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated).await;
     let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
@@ -160,7 +160,13 @@ async fn run_until(
     stop.cancel();
     let (stopped, ()) = tokio::join!(stop_all_engines(&config), wait_until_closed(servers));
     release_clock_limits(hardware.as_ref()).await;
-    outcome.and(stopped)
+
+    // An engine that could not be stopped keeps its rules.
+    let closed = match stopped {
+        Ok(()) => engines.firewall.close().await.map_err(NodeError::Firewall),
+        error => error,
+    };
+    outcome.and(closed)
 }
 
 /// Takes over the engines of the node's earlier process, and starts the actors, whose shards adopt them.
@@ -192,6 +198,12 @@ async fn stop_all_engines(config: &NodeConfig) -> Result<(), NodeError> {
     let data_dir = config.data_dir.clone();
     let stopped = background::run(move || stop_engines(&data_dir)).await;
     stopped.transpose().map(drop).map_err(NodeError::Engines)
+}
+
+/// Ends what an earlier process has left, for a node that is stopped before it has started.
+async fn abandon_start(config: &NodeConfig) -> Result<(), NodeError> {
+    stop_all_engines(config).await?;
+    remove_firewall(&config.data_dir).map_err(NodeError::Firewall)
 }
 
 fn spawn_scoped(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {

@@ -30,7 +30,7 @@ PROVIDERS     := $(TOOLS)/providers
 
 model: $(MODEL) ## Fetch version 1 of the default model for the tests
 
-tools: $(VENV)/installed $(addprefix $(BIN)/,kill openssl redis-server systemd-analyze) ## Install the programs that the Rust tests use
+tools: $(VENV)/installed $(addprefix $(BIN)/,ip kill nft openssl redis-server systemd-analyze) ## Install the programs that the Rust tests use
 	-@$(MAKE) --no-print-directory --silent --keep-going $(NODE)/installed $(BIN)/consul $(BIN)/grpcurl $(TOOLS)/granite-is-reachable
 
 stores: $(addprefix $(BIN)/,postgres postgres-18 pgbouncer rclone) ## Install PostgreSQL, PgBouncer and an S3 server
@@ -175,6 +175,10 @@ $(BIN)/systemd-analyze:
 	$(FROM_DEBIAN) systemd systemd-analyze
 $(BIN)/kill:
 	$(FROM_DEBIAN) procps kill
+$(BIN)/ip:
+	$(FROM_DEBIAN) iproute2 ss ip
+$(BIN)/nft:
+	$(FROM_DEBIAN) nftables nft
 $(addprefix $(BIN)/,curl haproxy jq openssl pgbouncer strace):
 	$(FROM_DEBIAN) $(@F) $(@F)
 

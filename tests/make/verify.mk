@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
+        verify-engine-firewall verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -153,7 +153,7 @@ verify-streams: product-tools release ## Compare 1,000 streams while processes a
 verify-failover: product-tools ## Kill and drain llama.cpp under long streams, chats and JSON; roll back a version that fails late
 	$(PRODUCT_TESTS) -- --ignored --nocapture --test-threads=1 survive_kills_and_drains fails_late_is_rolled_back
 
-verify-join: product-tools $(BIN)/curl ## As root, let machines with networks of their own form a cluster: by commands, and by one pasted line
+verify-join: product-tools $(BIN)/curl $(BIN)/ip ## As root, let machines with networks of their own form a cluster: by commands, and by one pasted line
 	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture --test-threads 1
 
 verify-certificates: export HELIXFLOW_FULL_COUNTS := 1
@@ -207,6 +207,10 @@ verify-vllm-newest: export HELIXFLOW_TEST_VLLM := $(VLLM_NEWEST)/bin/python
 verify-vllm-newest: product-tools $(DEPLOYMENT)/installed $(VLLM_NEWEST)/runs-on-cpu ## Do the same with the newest vLLM, after compiling its kernels for the CPU
 	$(call CONTRACT,vllm)
 	$(PRODUCT_TESTS) -- $(ON_VLLM) --ignored --nocapture --test-threads 1
+
+verify-engine-firewall: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
+verify-engine-firewall: product-tools $(VLLM)/installed $(BIN)/ip $(BIN)/nft ## As root, let another machine try the ports of real vLLM with two workers, a group and a prefill pool
+	$(PRODUCT_TESTS) -- only_peers_reach_an_engine::$(ARGS) --ignored --nocapture --test-threads 1
 
 verify-replica-checks: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-replica-checks: product-tools $(VLLM)/installed ## Damage the weights of a real vLLM on the CPU, and keep two sound ones under a hostile load for half an hour; ARGS selects a test

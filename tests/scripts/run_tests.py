@@ -36,6 +36,8 @@ PROXY = "a_proxy_passes_everything_on"
 PROGRAMS = [
     Program("bin/consul", FROM_CONDA.format("consul"), ["through_the_real_agent"]),
     Program("bin/grpcurl", FROM_CONDA.format("grpcurl"), ["the_grpc_guide_works_as_written::"]),
+    Program("bin/ip", FROM_DEBIAN.format("iproute2"), ["only_peers_reach_an_engine::"]),
+    Program("bin/nft", FROM_DEBIAN.format("nftables"), ["only_peers_reach_an_engine::"]),
     Program(
         "bin/postgres",
         FROM_DEBIAN.format("postgresql"),

@@ -5,6 +5,7 @@ parallelism the one of its rank. If a follower is gone, requests hang and `/heal
 head, and no rank ends on SIGTERM. In FOLDER, the files `never-joins-RANK` and `dies-loading-RANK` order these faults
 once, `broken-NODE` orders the second at every start, and `wedged-rank-N` hangs a data-parallel rank while it exists.
 While the file `hold-ranks` exists, each answer waits before its tenth event.
+With the file `open-ports`, each rank accepts anybody on a random port of all interfaces, as vLLM's workers do.
 Each rank notes its arguments and its interface in `rank-PID`, and each request its data-parallel rank in `requests`.
 Every rank reads the path of an adapter itself. With the flags of a role, the head acts as in stand_in_roles.py.
 Usage: as stand_in_engine.py
@@ -106,12 +107,20 @@ def gather() -> None:
         followers[connection.recv(1)[0]] = connection, threading.Lock()
 
 
+def accept_anybody() -> None:
+    server = socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=32)
+    while True:
+        server.accept()[0].close()
+
+
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     node = engine.node_name()
     note = {"node": node, "rank": RANK, "arguments": sys.argv[5:], "interface": os.environ.get("GLOO_SOCKET_IFNAME")}
     (FOLDER / f"new-{os.getpid()}").write_text(json.dumps(note))
     (FOLDER / f"new-{os.getpid()}").rename(FOLDER / f"rank-{os.getpid()}")
+    if (FOLDER / "open-ports").exists():
+        threading.Thread(target=accept_anybody, daemon=True).start()
     if engine.has_fault(f"never-joins-{RANK}"):
         hang()
     if engine.has_fault(f"dies-loading-{RANK}") or (FOLDER / f"broken-{node}").exists():

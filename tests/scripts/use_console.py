@@ -77,7 +77,10 @@ class Site:
         if login.startswith(ANN):
             self.look(page, "sign-in")
         press(page.get_by_role("button", name="Sign in with"))
-        page.locator("[name=login]").fill(urllib.parse.quote(login))
+
+        email, _, groups = login.rpartition("=")
+        page.locator("[name=login]").fill(urllib.parse.quote(email))
+        page.request.get(urllib.parse.urljoin(page.url, "/membership"), params={"email": email, "groups": groups})
         page.locator("[name=password]").fill("any")
         page.get_by_role("button", name="Sign-in").click()
         page.get_by_role("button", name="Continue").click()

@@ -22,6 +22,7 @@ pub mod fleet;
 pub mod http;
 pub mod key_client;
 pub mod llamacpp;
+pub mod namespaces;
 pub mod nvml_stub;
 pub mod program;
 pub mod recorded_load;

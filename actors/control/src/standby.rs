@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Bytes, GpuId, ModelSpec, Permille, ReplicaId, Sleeper, VersionCheck, WeightsId};
+use helixflow_model::{
+    Bytes, GpuId, ModelSpec, Permille, RankNode, ReplicaId, Sleeper, VersionCheck, WeightsId,
+};
 
 use crate::{DesiredShard, WeightUse};
 
@@ -25,6 +27,8 @@ pub struct StandbyOrders {
     pub checked_versions: Vec<CheckedVersion>,
     /// The images of all versions in the cluster; `None` until a coordinator has sent them.
     pub images: Option<BTreeSet<String>>,
+    /// The other nodes whose engines connect to each replica. A replica is absent until a coordinator has named its peers.
+    pub engine_peers: BTreeMap<ReplicaId, Vec<RankNode>>,
 }
 
 /// A version for which the node checks its engine.

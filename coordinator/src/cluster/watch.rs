@@ -9,8 +9,8 @@ use helixflow_policy::failover::report_targets;
 use helixflow_policy::state::{ClusterState, ModelKey, ReplicaPool};
 use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{
-    AdapterTrial, Assignment, CheckedVersion, NodePart, OrderedRestart, PowerShare, ShardAdapter,
-    StandbyOrders,
+    AdapterTrial, Assignment, CheckedVersion, EnginePeers, NodePart, OrderedRestart, PowerShare, RankNode,
+    ShardAdapter, StandbyOrders,
 };
 use helixflow_raft::Handle;
 use tokio::sync::watch;
@@ -81,6 +81,20 @@ fn adapter_trials(state: &ClusterState, node: NodeId) -> Vec<AdapterTrial> {
     trials.filter(|trial| !trial.adapters.is_empty()).collect()
 }
 
+fn engine_peers(state: &ClusterState, node: NodeId) -> Vec<EnginePeers> {
+    let to_wire = |id: NodeId| {
+        let peer = state.nodes().get(&id)?;
+        Some(RankNode { node: id.0, address: peer.advertise.clone(), uuid: peer.uuid.to_string() })
+    };
+
+    let own = state.replicas().iter().filter(|(_, replica)| replica.runs_on(node));
+    let peers = own.map(|(id, replica)| EnginePeers {
+        replica: id.0,
+        nodes: state.cache_peers(node, replica).into_iter().filter_map(to_wire).collect(),
+    });
+    peers.filter(|peers| !peers.nodes.is_empty()).collect()
+}
+
 /// Returns the versions for which a node checks its engine.
 fn checked_versions(state: &ClusterState, node: NodeId) -> Vec<CheckedVersion> {
     let Some(node) = state.nodes().get(&node) else { return Vec::new() };
@@ -137,7 +151,7 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
         checked_versions: checked_versions(state, node),
         deployed_images: state.deployed_images().into_iter().map(str::to_owned).collect(),
         has_engine_checks: true,
-        engine_peers: Vec::new(),
+        engine_peers: engine_peers(state, node),
     };
 
     let assignments = state.assignments(node);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures::StreamExt;
+use helixflow_env::Disk;
 use helixflow_model::{Region, TenantId};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::v1::{Finding, ReadRecordsRequest, RecordKind};
@@ -76,7 +77,7 @@ fn connection(to: &str, url: &str) -> Value {
 }
 
 /// Describes each connection that a coordinator makes to another system.
-fn connections(config: &CoordinatorConfig) -> Vec<Value> {
+fn connections(config: &CoordinatorConfig, disk: &dyn Disk) -> Vec<Value> {
     let stores = config.backups.iter().map(|backups| &backups.store).chain(&config.batches.store);
     let endpoints = stores.flat_map(|store| helixflow_checkpoints::endpoints(store));
     let mut urls: Vec<(&str, String)> = endpoints.map(|url| ("the object store", url)).collect();
@@ -92,6 +93,10 @@ fn connections(config: &CoordinatorConfig) -> Vec<Value> {
 
     let issuers = config.issuers.iter().filter(|issuer| issuer.keys.contains("://"));
     urls.extend(issuers.map(|issuer| ("an issuer of access tokens", issuer.keys.clone())));
+    urls.extend(config.console.oidc.iter().map(|oidc| ("the identity provider", oidc.issuer.clone())));
+    urls.extend(
+        config.notifications.origins(disk).into_iter().map(|origin| ("a receiver of notifications", origin)),
+    );
 
     let databases = config.records.postgres.iter().flat_map(|postgres| &postgres.databases).map(|database| {
         let (is_encrypted, is_local) = postgres::protection(&database.url);
@@ -147,7 +152,7 @@ impl Stores {
             "name": id.to_string(), "region": region,
             "requires_tls": has_certificate && (tls.is_some() || trust.is_closed()),
             "local_plaintext": tls.as_ref().is_some_and(|tls| tls.local_plaintext),
-            "connections": connections(&self.config),
+            "connections": connections(&self.config, self.env.disk.as_ref()),
             "records_usage": records.usage,
             "takes_backups": backups.is_some(),
             "answer_lifetime_s": answer_cache.as_ref().map(|cache| cache.lifetime_s),

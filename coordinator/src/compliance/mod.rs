@@ -8,6 +8,7 @@
 //! ```
 
 mod disk_tiers;
+mod engine_network;
 mod evidence;
 mod service;
 mod tenant_data;

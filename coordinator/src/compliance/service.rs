@@ -104,6 +104,10 @@ impl Round {
         }
 
         all.extend(Box::pin(self.stores.visit_disk_tiers(&self.state, &request, &self.context)).await);
+        if request.step() == Step::CollectEvidence {
+            all.extend(Box::pin(self.stores.describe_engine_networks(&self.state, &self.context)).await);
+        }
+
         all
     }
 

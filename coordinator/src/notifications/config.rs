@@ -132,6 +132,12 @@ impl NotificationsConfig {
         self.urls().map(|(_, url)| url.file.unwrap_or(configuration)).collect()
     }
 
+    /// Returns the scheme and the host of each URL that can be read. The rest of a URL is a secret.
+    pub(crate) fn origins(&self, disk: &dyn Disk) -> Vec<String> {
+        let urls = self.urls().filter_map(|(_, url)| url.read(disk).ok());
+        urls.map(|url| url.origin().ascii_serialization()).collect()
+    }
+
     /// Returns why each URL in a file cannot be used. That does not keep a coordinator from starting.
     pub fn unusable_urls(&self, disk: &dyn Disk) -> Vec<String> {
         let errors = self.urls().filter_map(|(name, url)| Some((name, url.read(disk).err()?)));

@@ -7,6 +7,7 @@
 //! dialect  the differences between engines: capabilities, flags, requests and responses; pure
 //! config   a node's `[[engines]]`, their secrets, and the arguments that they allow
 //! process  an engine's process or container, with its guard, its user and its log
+//! firewall lets only the peers of a replica connect to its engine
 //! disk     the disk tier of the KV caches: its folders, its quotas and its erasure
 //! images   pulls the images that deployments name, and removes the old ones
 //! probe    asks an engine for its version, flags, architectures and parsers
@@ -29,6 +30,7 @@ mod config;
 mod dialect;
 mod disk;
 mod error;
+mod firewall;
 mod images;
 mod plan;
 mod probe;
@@ -46,6 +48,7 @@ pub use config::{EngineConfig, RendererChoice, VersionArguments, VersionRange};
 pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;
 pub(crate) use disk::DiskTier;
+pub(crate) use firewall::{check_firewall, own_addresses, remove_firewall};
 pub(crate) use plan::LaunchRequest;
 pub(crate) use plan::interface::Interface;
 pub(crate) use plan::parsers::InputTraits;

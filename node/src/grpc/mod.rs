@@ -4,6 +4,7 @@
 mod answer_tally;
 mod counted;
 mod diagnostics;
+mod engine_network;
 mod inspection;
 mod kv_cache;
 mod logs;
@@ -25,6 +26,7 @@ use helixflow_model::{ClusterId, RequestId};
 use helixflow_proto::context::{ContextLayer, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::engine_log_service_server::EngineLogServiceServer;
+use helixflow_proto::v1::engine_network_service_server::EngineNetworkServiceServer;
 use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::kv_cache_service_server::KvCacheServiceServer;
@@ -42,6 +44,7 @@ use tonic::service::Routes;
 
 use crate::shard::{MAX_BATCH_BYTES, NodeShard, WeightKeeper};
 use diagnostics::DiagnosticsGrpcService;
+use engine_network::EngineNetworkGrpcService;
 pub(crate) use inspection::InspectionGrpcService;
 use kv_cache::KvCacheGrpcService;
 use logs::LogGrpcService;
@@ -124,6 +127,9 @@ pub(crate) async fn serve(
         .add_service(WeightServiceServer::new(weights))
         .add_service(WeightCacheServiceServer::new(WeightCacheGrpcService(keeper)))
         .add_service(KvCacheServiceServer::new(KvCacheGrpcService(Arc::clone(&inspection.engines.disk))))
+        .add_service(EngineNetworkServiceServer::new(EngineNetworkGrpcService(Arc::clone(
+            &inspection.engines,
+        ))))
         .add_service(InspectionServiceServer::new(inspection))
         .add_service(NodeDiagnosticsServiceServer::new(diagnostics))
         .add_service(EngineLogServiceServer::new(logs));

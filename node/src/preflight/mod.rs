@@ -14,7 +14,7 @@ use rustix::process::geteuid;
 use rustix::process::{Resource, getrlimit};
 
 use crate::attached::EngineUser;
-use crate::attached::{INFINIBAND, Interface, try_engines};
+use crate::attached::{INFINIBAND, Interface, check_firewall, try_engines};
 use crate::config::NodeConfig;
 use crate::device::{DriverProbe, DriverProgram, Timeouts, probe_drivers};
 use crate::weights::{FetchSettings, HubAccess, hub_access};
@@ -96,6 +96,7 @@ pub async fn check_machine(
     try_engines(&installed, env, &view, model, &mut report).await;
     report.problems.extend(errors);
     check_network(config, is_service, &mut report);
+    check_engine_ports(config, &mut report);
 
     let mut settings = config.fetch_settings();
     settings.token = settings.token.filter(|_| !is_service);
@@ -137,6 +138,28 @@ fn check_network(config: &NodeConfig, is_service: bool, report: &mut MachineRepo
         report.warnings.push(
             "network: InfiniBand needs unlimited locked memory: run `ulimit -l unlimited` first".to_owned(),
         );
+    }
+}
+
+/// Checks that the engines' firewall would work, or recommends it.
+fn check_engine_ports(config: &NodeConfig, report: &mut MachineReport) {
+    if config.engine_firewall {
+        match check_firewall(config) {
+            Ok(()) => {
+                report.passed.push("firewall: only the peers of a replica will reach its engine".to_owned());
+            }
+            Err(error) => report.problems.push(format!("firewall: {error}")),
+        }
+        return;
+    }
+
+    let opens_ports =
+        config.engines.iter().any(|engine| engine.address.is_none() && !engine.group_arguments.is_empty());
+    if opens_ports {
+        let needs = if config.engine_user.is_some() { "" } else { "an engine_user and " };
+        report.warnings.push(format!(
+            "firewall: groups, data-parallel ranks, prefill replicas and pulls open ports without a key: set {needs}engine_firewall = true to close them"
+        ));
     }
 }
 

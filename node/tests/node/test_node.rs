@@ -133,6 +133,7 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
         weights_reserve_percent: Default::default(),
         allowed_images: None,
         engine_user: None,
+        engine_firewall: false,
         require_gpus: None,
         network_interface: None,
         hf_token_file: None,

@@ -9,61 +9,30 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use helixflow_tests::cluster::TIMEOUT;
+use helixflow_tests::namespaces::Namespaces;
 use helixflow_tests::program::{TestProcess, check_refusal, stdout_of};
 use helixflow_tests::{binary, workspace_root};
 use serde_json::Value;
 use tempfile::TempDir;
 
 const MACHINES: usize = 6;
-/// The network namespace that connects the others.
-const SWITCH: &str = "hf-switch";
-
-/// Runs `ip`, which needs root.
-fn ip(arguments: &str) -> Result<()> {
-    let output = Command::new("ip").args(arguments.split_whitespace()).output()?;
-    ensure!(output.status.success(), "`ip {arguments}` failed: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
-}
 
 /// Machines with the addresses 10.77.0.1 to 6. Their processes and networks end with the test.
 struct Machines {
-    folder: TempDir,
     running: Vec<TestProcess>,
-}
-
-impl Drop for Machines {
-    fn drop(&mut self) {
-        self.running.clear();
-        for machine in 1..=MACHINES {
-            let _ = ip(&format!("netns delete hf-{machine}"));
-        }
-        let _ = ip(&format!("netns delete {SWITCH}"));
-    }
+    network: Namespaces,
+    folder: TempDir,
 }
 
 impl Machines {
     fn new() -> Result<Self> {
-        let machines = Self { folder: tempfile::tempdir()?, running: Vec::new() };
-        ip(&format!("netns add {SWITCH}"))?;
-        ip(&format!("-n {SWITCH} link add bridge type bridge"))?;
-        ip(&format!("-n {SWITCH} link set bridge up"))?;
-
-        for machine in 1..=MACHINES {
-            ip(&format!("netns add hf-{machine}"))?;
-            ip(&format!("-n hf-{machine} link add eth0 type veth peer name port{machine} netns {SWITCH}"))?;
-            ip(&format!("-n {SWITCH} link set port{machine} master bridge up"))?;
-            ip(&format!("-n hf-{machine} address add 10.77.0.{machine}/24 dev eth0"))?;
-            ip(&format!("-n hf-{machine} link set eth0 up"))?;
-            ip(&format!("-n hf-{machine} link set lo up"))?;
-        }
-
-        Ok(machines)
+        Ok(Self { running: Vec::new(), network: Namespaces::new(MACHINES)?, folder: tempfile::tempdir()? })
     }
 
-    /// Returns a command of the binary on a machine. `ip` becomes that program, so it can be killed by its id.
+    /// Returns a command of the binary on a machine.
     fn command(&self, machine: usize, arguments: &[&str]) -> Result<Command> {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &format!("hf-{machine}")]).arg(binary()?).args(arguments);
+        let mut command = self.network.command(machine)?;
+        command.arg(binary()?).args(arguments);
         let home = self.folder.path().join(machine.to_string());
         command.env("HOME", home).env_remove("XDG_CONFIG_HOME").env_remove("XDG_STATE_HOME");
         Ok(command)
@@ -89,17 +58,15 @@ impl Machines {
     }
 
     /// Returns a line for root's shell on a machine that has no HelixFlow.
-    fn shell(&self, machine: usize, line: &str) -> Command {
-        let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", &format!("hf-{machine}")])
-            .arg(workspace_root().join("tests/scripts/empty_machine.sh"));
+    fn shell(&self, machine: usize, line: &str) -> Result<Command> {
+        let mut command = self.network.command(machine)?;
+        command.arg(workspace_root().join("tests/scripts/empty_machine.sh"));
 
         command
             .arg(self.folder.path().join(machine.to_string()))
             .args(["bash", "-c", line])
             .stdin(Stdio::null());
-        command
+        Ok(command)
     }
 
     /// Waits for this many coordinators and live nodes.
@@ -162,10 +129,10 @@ fn one_pasted_line_turns_an_empty_machine_into_a_node_or_a_coordinator() -> Resu
     fs::create_dir_all(root.join("local/sbin"))?;
     fs::write(&curl, format!("#!/bin/sh\nPATH=${{PATH#*:}} curl \"$@\" || exit\n{flip}"))?;
     fs::set_permissions(&curl, fs::Permissions::from_mode(0o755))?;
-    check_refusal(&machines.shell(2, &line).output()?, 1, &["another SHA-256 and was not run"])?;
+    check_refusal(&machines.shell(2, &line)?.output()?, 1, &["another SHA-256 and was not run"])?;
     fs::remove_file(curl)?;
     check_refusal(
-        &machines.shell(2, r#"setarch linux32 sh -c "$LINE""#).env("LINE", &line).output()?,
+        &machines.shell(2, r#"setarch linux32 sh -c "$LINE""#)?.env("LINE", &line).output()?,
         1,
         &["is Linux "],
     )?;
@@ -175,7 +142,7 @@ fn one_pasted_line_turns_an_empty_machine_into_a_node_or_a_coordinator() -> Resu
     for (machine, role, line) in
         [(2, "node", format!("{line} --label 'rack=a-1'")), (3, "coordinator", for_coordinator)]
     {
-        let output = stdout_of(machines.shell(machine, &line).output()?)?;
+        let output = stdout_of(machines.shell(machine, &line)?.output()?)?;
         assert!(output.contains(&format!("its {role} is running")), "{output}");
 
         let read = |path: &str| fs::read_to_string(machines.folder.path().join(format!("{machine}/{path}")));
@@ -191,11 +158,11 @@ fn one_pasted_line_turns_an_empty_machine_into_a_node_or_a_coordinator() -> Resu
         );
 
         let mut service =
-            machines.shell(machine, &format!("exec {program} --config /etc/helixflow/{role}.toml"));
+            machines.shell(machine, &format!("exec {program} --config /etc/helixflow/{role}.toml"))?;
         machines.running.push(TestProcess::start(service.stderr(Stdio::null()))?);
     }
     machines.wait_for(2, 1)?;
     assert!(fs::read_to_string(root.join("etc/helixflow/node.toml"))?.contains("a-1"));
     assert_eq!(installed()?, 1);
-    check_refusal(&machines.shell(4, &line).output()?, 1, &["is used or has expired"])
+    check_refusal(&machines.shell(4, &line)?.output()?, 1, &["is used or has expired"])
 }

@@ -84,6 +84,7 @@ mod no_command_claims_false_success;
 mod nodes_follow_the_coordinators;
 mod nodes_refuse_gateways_of_an_earlier_incarnation;
 mod only_authorized_callers_are_served;
+mod only_peers_reach_an_engine;
 mod open_inference_clients_work_unmodified;
 mod operators_create_and_change_a_cluster_by_commands;
 mod other_streams_keep_their_pace;

@@ -120,6 +120,7 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
         weights_reserve_percent: Default::default(),
         allowed_images: None,
         engine_user: None,
+        engine_firewall: false,
         require_gpus: None,
         network_interface: None,
         hf_token_file: None,

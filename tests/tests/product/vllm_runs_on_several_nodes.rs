@@ -14,7 +14,7 @@ use crate::engines_outlive_their_node::stream_through;
 use crate::groups_start_and_fail_together::Groups;
 
 /// Its heads divide between two ranks.
-const REPOSITORY: &str = "openai-community/gpt2";
+pub(crate) const REPOSITORY: &str = "openai-community/gpt2";
 /// The waits for a start, each with the usual time limit. Two ranks on two cores take minutes.
 const WAITS: usize = 4;
 
@@ -24,6 +24,11 @@ pub(crate) fn start() -> Result<Groups> {
 
 /// Starts nodes whose workers have a KV cache of so many bytes.
 pub(crate) fn start_with_cache(nodes: u32, bytes: u64) -> Result<Groups> {
+    Groups::start_real(nodes, engine_keys(bytes)?)
+}
+
+/// Returns the keys that make the shipped engine `vllm` run on a CPU.
+pub(crate) fn engine_keys(bytes: u64) -> Result<Value> {
     let python = std::env::var("HELIXFLOW_TEST_VLLM")
         .context("HELIXFLOW_TEST_VLLM is not set: use make verify-vllm")?;
     let command = json!([
@@ -59,10 +64,7 @@ pub(crate) fn start_with_cache(nodes: u32, bytes: u64) -> Result<Groups> {
     });
 
     // The allocator of sleep mode needs a GPU.
-    Groups::start_real(
-        nodes,
-        json!({ "command": command, "environment": environment, "sequences": 4, "sleep_arguments": [] }),
-    )
+    Ok(json!({ "command": command, "environment": environment, "sequences": 4, "sleep_arguments": [] }))
 }
 
 /// Waits for a generation after this one, and returns it.

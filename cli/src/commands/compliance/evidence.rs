@@ -25,8 +25,8 @@ const LISTS: [&str; 9] = [
     "restricted_usage",
 ];
 
-/// The list of the disk tiers, which reports before release 0.1.5 lack.
-const DISK_TIERS: &str = "kv_cache_disks";
+/// The lists that earlier reports lack: the disk tiers before release 0.1.5, and the engines before 0.1.6.
+const LATER_LISTS: [&str; 2] = ["kv_cache_disks", "networked_engines"];
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Evidence {
@@ -53,7 +53,7 @@ impl Evidence {
         let request = CollectEvidenceRequest { since_unix_ms, previous_report };
         let mut findings = connection.wait(connection.client.collect_evidence(request))?;
         let mut lists: BTreeMap<String, Vec<Value>> =
-            LISTS.into_iter().chain([DISK_TIERS]).map(|name| (name.to_owned(), Vec::new())).collect();
+            LISTS.into_iter().chain(LATER_LISTS).map(|name| (name.to_owned(), Vec::new())).collect();
 
         while let Some(Finding { place, problem, section, documents, .. }) =
             connection.wait(findings.next())?
@@ -83,7 +83,9 @@ impl Evidence {
                 serde_json::from_str(&config::decode(disk.read(path)?)?)?;
             let mut evidence: Self =
                 serde_json::from_value(report.remove("evidence").context("it has no evidence")?)?;
-            evidence.lists.entry(DISK_TIERS.to_owned()).or_default();
+            for name in LATER_LISTS {
+                evidence.lists.entry(name.to_owned()).or_default();
+            }
 
             match LISTS.into_iter().find(|name| !evidence.lists.contains_key(*name)) {
                 Some(missing) => anyhow::bail!("its evidence lacks {missing}"),

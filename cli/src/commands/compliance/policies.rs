@@ -225,6 +225,7 @@ mod tests {
             }],
             "join_tokens": [{ "role": "node", "expires_unix_ms": NOW + 30 * DAY }],
             "kv_cache_disks": [{ "name": "node-1", "max_age_s": 86_400, "oldest_unix_ms": NOW - DAY, "exposed": false }],
+            "networked_engines": [],
             "problems": [],
             "record_stores": [
                 { "name": "database", "retention_days": 400, "oldest_unix_ms": NOW - 401 * DAY, "key_since_unix_ms": NOW, "warnings": [] },
@@ -289,6 +290,27 @@ mod tests {
             let mut evidence = sound();
             *evidence.pointer_mut(fact).unwrap() = value;
             assert_eq!(failed(evidence, &[]).unwrap(), policies, "{fact}");
+        }
+    }
+
+    #[test]
+    fn a_firewall_closes_the_ports_of_engines_but_does_not_encrypt() {
+        for (purpose, is_behind_firewall, policies) in [
+            ("group", false, "access encryption"),
+            ("prefill", false, "access encryption"),
+            ("pulls", false, "access encryption"),
+            ("own_flags", false, "access encryption"),
+            ("rendezvous", false, "access"),
+            ("group", true, "encryption"),
+            ("external", false, "encryption"),
+        ] {
+            let mut evidence = sound();
+            evidence["networked_engines"] = json!([{ "node": "node-1", "model": "m", "purpose": purpose, "behind_firewall": is_behind_firewall }]);
+            assert_eq!(failed(evidence.clone(), &[]).unwrap(), policies, "{purpose}");
+
+            let exempt =
+                [("settings.toml", "exempt.encryption = 'WireGuard'\nexempt.access = 'a private switch'")];
+            assert_eq!(failed(evidence, &exempt).unwrap(), "", "{purpose}");
         }
     }
 

@@ -79,6 +79,9 @@ pub(crate) enum Command {
         /// The user that the engine runs as
         #[arg(long)]
         user: Option<String>,
+        /// The engine's primary group id
+        #[arg(long, requires = "user")]
+        group: Option<u32>,
         /// A word of the command of Docker or Podman
         #[arg(long)]
         runtime: Vec<String>,
@@ -116,9 +119,9 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         }
         Command::RunDevice => Ok(serve_device().map(|()| ExitCode::SUCCESS)?),
         Command::RunTemplate => Ok(helixflow_node::serve_template().map(|()| ExitCode::SUCCESS)?),
-        Command::RunEngine { user, runtime, label, folder, owner, command } => {
+        Command::RunEngine { user, group, runtime, label, folder, owner, command } => {
             let container = label.map(|label| LabelledContainers { runtime, label });
-            run_engine(GuardOptions { user, container, folder, owner }, command)
+            run_engine(GuardOptions { user, group, container, folder, owner }, command)
         }
     }
 }

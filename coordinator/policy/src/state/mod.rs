@@ -16,6 +16,7 @@ mod crashes;
 mod deployment;
 mod deployments;
 mod engine_checks;
+mod engine_peers;
 mod events;
 mod evidence;
 mod findings;

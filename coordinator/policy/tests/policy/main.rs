@@ -8,6 +8,7 @@ mod attempts;
 mod autoscale;
 mod batches;
 mod cache_misses;
+mod cache_peers;
 mod capacity;
 mod context_fit;
 mod deploy;

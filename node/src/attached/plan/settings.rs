@@ -40,6 +40,7 @@ pub(crate) fn launch_settings(
         ("reasoning_parsers", json!(config.reasoning_parsers.get(architecture))),
         ("api_key_file", json!(config.api_key_file.as_ref().map(|path| path.to_string_lossy()))),
         ("engine_user", json!(node.engine_user)),
+        ("engine_firewall", json!(node.engine_firewall)),
         ("network_interface", json!(node.network_interface.as_ref().filter(|_| spec.shape().is_group()))),
         (
             "kv_pull_network",

@@ -98,6 +98,10 @@ impl EngineFolder {
         entries.map(|entry| Self { path: entry.path() }).collect()
     }
 
+    pub(crate) fn name(&self) -> String {
+        self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
     fn open_pipe(&self, access: OFlags) -> io::Result<File> {
         let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
         Ok(open(self.path.join(PIPE), flags, Mode::empty())?.into())

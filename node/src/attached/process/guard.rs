@@ -38,6 +38,8 @@ const PIPE_BYTES: usize = 1 << 16;
 pub struct GuardOptions {
     /// The user that the engine runs as.
     pub user: Option<String>,
+    /// The engine's primary group id, in place of that user's.
+    pub group: Option<u32>,
     /// The engine's container.
     pub container: Option<LabelledContainers>,
     /// The engine's folder, if it is to outlive the node.
@@ -51,6 +53,7 @@ impl GuardOptions {
     pub(crate) fn arguments(&self) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec!["node".into(), "run-engine".into()];
         arguments.extend(self.user.iter().map(|user| format!("--user={user}").into()));
+        arguments.extend(self.group.map(|group| format!("--group={group}").into()));
         arguments.extend(self.owner.map(|owner| format!("--owner={owner}").into()));
 
         if let Some(LabelledContainers { runtime, label }) = &self.container {
@@ -78,14 +81,14 @@ pub fn run_engine_guard(command: Vec<OsString>, options: GuardOptions) -> io::Re
 
     let folder = options.folder.map(|path| EngineFolder { path });
     let node = NodeWatch::new(options.owner);
-    let engine = spawn(command, options.user.as_deref())?;
+    let engine = spawn(command, options.user.as_deref(), options.group)?;
 
     let guard = Guard { engine, container: options.container, folder, node };
     Ok(guard.run())
 }
 
 /// Starts the engine. The guard keeps its own credentials, so an unprivileged engine cannot kill it.
-fn spawn(words: Vec<OsString>, user: Option<&str>) -> io::Result<Pid> {
+fn spawn(words: Vec<OsString>, user: Option<&str>, group: Option<u32>) -> io::Result<Pid> {
     let mut words = words.into_iter();
     let program = words.next().ok_or_else(|| io::Error::other("no program is given"))?;
 
@@ -93,7 +96,7 @@ fn spawn(words: Vec<OsString>, user: Option<&str>) -> io::Result<Pid> {
     command.args(words).stdin(Stdio::null()).process_group(0);
 
     let child = match user {
-        Some(user) => EngineUser::find(user)?.run(|| command.spawn())?,
+        Some(user) => EngineUser::find(user)?.with_own_group(group).run(|| command.spawn())?,
         None => command.spawn()?,
     };
     Ok(Pid::from_child(&child))

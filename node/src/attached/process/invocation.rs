@@ -103,6 +103,7 @@ impl EngineInvocation {
         Ok(Invocation {
             guard: GuardOptions {
                 user: user.as_ref().map(|user| user.name().to_owned()),
+                group: user.as_ref().and_then(EngineUser::own_group),
                 ..GuardOptions::default()
             },
             arguments,

@@ -59,6 +59,8 @@ pub struct EngineUser {
     gid: u32,
     /// Supplementary groups. AMD's devices need `render` and `video`.
     groups: Vec<u32>,
+    /// The primary group of one engine, by which the firewall knows its sockets. `gid` is then only among the supplementary groups.
+    own_group: Option<u32>,
 }
 
 impl EngineUser {
@@ -75,16 +77,35 @@ impl EngineUser {
         };
 
         let groups = user.groups().unwrap_or_default().iter().map(uzers::Group::gid).collect();
-        Ok(Self { name: name.to_owned(), uid: user.uid(), gid: user.primary_group_id(), groups })
+        Ok(Self {
+            name: name.to_owned(),
+            uid: user.uid(),
+            gid: user.primary_group_id(),
+            groups,
+            own_group: None,
+        })
+    }
+
+    pub(crate) fn with_own_group(mut self, own_group: Option<u32>) -> Self {
+        // The weights are readable by the user's usual group.
+        if own_group.is_some() && !self.groups.contains(&self.gid) {
+            self.groups.push(self.gid);
+        }
+
+        Self { own_group, ..self }
+    }
+
+    pub(crate) const fn own_group(&self) -> Option<u32> {
+        self.own_group
     }
 
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns the ids of the user, of its group and of its supplementary groups.
+    /// Returns the ids of the user, of its primary group and of its supplementary groups.
     pub(crate) fn ids(&self) -> (u32, u32, &[u32]) {
-        (self.uid, self.gid, &self.groups)
+        (self.uid, self.own_group.unwrap_or(self.gid), &self.groups)
     }
 
     /// Runs `work` with the credentials of this user, which the processes that it starts inherit. Linux keeps credentials for each
@@ -114,7 +135,7 @@ impl EngineUser {
         }
 
         let uid = Uid::from_raw(self.uid);
-        let gid = Gid::from_raw(self.gid);
+        let gid = Gid::from_raw(self.own_group.unwrap_or(self.gid));
         set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
         set_thread_res_gid(gid, gid, gid)?;
         Ok(set_thread_res_uid(uid, uid, uid)?)

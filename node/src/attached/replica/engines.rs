@@ -17,6 +17,7 @@ use super::survivors::Survivors;
 use crate::attached::check::assessment::{Assessment, Candidate, Machine, assess};
 use crate::attached::config::EngineConfig;
 use crate::attached::disk::DiskTier;
+use crate::attached::firewall::EngineFirewall;
 use crate::attached::plan::selection::{self, EngineChoice, EngineRefusal, select};
 use crate::attached::probe::EngineProbes;
 use crate::attached::process::Stopping;
@@ -37,6 +38,7 @@ pub(crate) struct AttachedEngines {
     pub(super) preparations: ImagePreparations,
     pub(super) gpus: Vec<InventoryGpu>,
     pub(super) env: Env,
+    pub(crate) firewall: EngineFirewall,
     pub(super) stopping: Stopping,
     pub(super) turns: StartTurns,
     pub(super) log_names: LogNames,
@@ -58,6 +60,7 @@ impl AttachedEngines {
             gpus,
             groups: GroupLinks::new(env.clone(), config.cluster.clone(), config.region.clone()),
             disk: Arc::new(DiskTier::new(config, &env)),
+            firewall: EngineFirewall::new(config, &env),
             sequence_limits: Mutex::default(),
             env,
             stopping: Stopping::default(),
@@ -132,8 +135,8 @@ impl AttachedEngines {
         Some(user.into_access(config.image.is_some()))
     }
 
-    /// Asks the engines about themselves in advance, and follows the orders: checks versions, keeps the disk tier within its limits, and
-    /// removes the images and the survivors that are not needed.
+    /// Asks the engines about themselves in advance, and follows the orders: checks versions, keeps the disk tier within its limits and
+    /// the firewall current, and removes the images and the survivors that are not needed.
     pub(crate) async fn run(self: Arc<Self>, link: StandbyLink) {
         let mut orders = link.orders.subscribe();
         let sweep = Arc::clone(&self.disk).run(orders.clone());
@@ -148,6 +151,7 @@ impl AttachedEngines {
             self.probes.ask_all(),
             sweep,
             follow_orders,
+            self.keep_firewall(link.orders.subscribe()),
             self.report_verdicts(&link),
             self.remove_old_images(&link)
         );

@@ -6,6 +6,7 @@ mod handshake;
 mod images;
 pub(super) mod launch;
 pub(super) mod member;
+mod network;
 mod ranks;
 mod readiness;
 pub(super) mod record;

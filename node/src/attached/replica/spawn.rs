@@ -18,6 +18,7 @@ use crate::attached::dialect::offload::Offload;
 use crate::attached::dialect::transfer::Transfer;
 use crate::attached::disk::DiskFolder;
 use crate::attached::error::LaunchError;
+use crate::attached::firewall::Protection;
 use crate::attached::plan::settings::launch_settings;
 use crate::attached::plan::{LaunchPlan, LaunchRequest, MemberPlace, Resources, plan};
 use crate::attached::process::container::{ContainerRuntime, cdi_devices};
@@ -103,7 +104,11 @@ impl AttachedEngines {
         let client = client.with_admin_key(admin_key.clone());
 
         let access = EngineEndpoint { port, events_port, key, admin_key };
-        let engine = self.start(start, plan, access, cdi_devices).map_err(failed)?;
+        let folder_name = format!("{:016x}", self.env.random.next_u64());
+        let protection = self.protect(start, &folder_name).await.map_err(failed)?;
+
+        let engine =
+            self.start(start, plan, access, cdi_devices, folder_name, protection.as_ref()).map_err(failed)?;
         let member = Member::new(config, link.clone(), Some(engine));
 
         let client = client.with_redactor(member.redactor());
@@ -123,12 +128,14 @@ impl AttachedEngines {
         Start { config, shard, staging, offload, .. }: &Start<'_>,
         plan: LaunchPlan,
         cdi_devices: BTreeSet<String>,
+        protection: Option<&Protection>,
     ) -> io::Result<Invocation> {
         let LaunchPlan { arguments, devices, environment, readable, .. } = plan;
         let user = self.node.engine_user.as_deref().map(EngineUser::find).transpose()?;
         let data_dir = &self.node.data_dir;
         let weights_dir = self.node.weights_dir();
         let home = user.as_ref().map(|user| user.prepare(data_dir, &weights_dir, &readable)).transpose()?;
+        let user = user.map(|user| user.with_own_group(protection.map(|protection| protection.group)));
 
         let environment = devices.into_iter().chain(environment).collect();
         let directory =
@@ -162,12 +169,14 @@ impl AttachedEngines {
         plan: LaunchPlan,
         access: EngineEndpoint,
         cdi_devices: BTreeSet<String>,
+        folder_name: String,
+        protection: Option<&Protection>,
     ) -> io::Result<(EngineProcess, RecordFile)> {
         let Start { config, shard, offload, disk, .. } = start;
         let data_dir = &self.node.data_dir;
         let log_stem = plan.log_stem.clone();
 
-        let invocation = self.invocation(start, plan, cdi_devices)?;
+        let invocation = self.invocation(start, plan, cdi_devices, protection)?;
         let container = invocation.guard.container.clone();
         let redactor = invocation.redactor(Some(&access.key));
         let log_name = self.log_names.take(data_dir, &log_stem, shard.spec.id.clone(), redactor.clone());
@@ -190,7 +199,7 @@ impl AttachedEngines {
 
         let terms = GuardTerms {
             data_dir,
-            name: format!("{:016x}", self.env.random.next_u64()),
+            name: folder_name,
             orphan_timeout: self.node.orphan_timeout(),
             owner: self.node.owner,
         };

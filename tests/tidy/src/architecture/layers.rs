@@ -30,8 +30,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "node/src/attached",
         &[
-            "error", "dialect", "config", "process", "disk", "images", "probe", "recipes", "plan", "check",
-            "client", "traffic", "choice", "request", "replica",
+            "error", "dialect", "config", "process", "firewall", "disk", "images", "probe", "recipes",
+            "plan", "check", "client", "traffic", "choice", "request", "replica",
         ],
     ),
     (
