@@ -209,7 +209,7 @@ verify-vllm-newest: product-tools $(DEPLOYMENT)/installed $(VLLM_NEWEST)/runs-on
 	$(PRODUCT_TESTS) -- $(ON_VLLM) --ignored --nocapture --test-threads 1
 
 verify-engine-firewall: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-engine-firewall: product-tools $(VLLM)/installed $(BIN)/ip $(BIN)/nft ## As root, let another machine try the ports of real vLLM with two workers, a group and a prefill pool
+verify-engine-firewall: product-tools $(VLLM)/installed $(BIN)/curl $(BIN)/ip $(BIN)/nft ## As root, let another machine try the ports of real vLLM with two workers, a group, a prefill pool and pulls
 	$(PRODUCT_TESTS) -- only_peers_reach_an_engine::$(ARGS) --ignored --nocapture --test-threads 1
 
 verify-replica-checks: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python

@@ -37,7 +37,11 @@ def main() -> None:
 
     reached: set[int] = set()
     end = time.monotonic() + WAIT_S
-    while pending.get_map() and len(reached) < len(ports) and time.monotonic() < end:
+    is_last_look = False
+
+    # A busy machine may not run this process before the end, so it looks once more afterwards.
+    while pending.get_map() and len(reached) < len(ports) and not is_last_look:
+        is_last_look = time.monotonic() >= end
         for key, _ in pending.select(0.05):
             connection = key.fileobj
             assert isinstance(connection, socket.socket)

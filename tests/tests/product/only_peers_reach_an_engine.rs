@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use helixflow_tests::cluster::{TIMEOUT, write_tiny_model};
 use helixflow_tests::program::stdout_of;
+use helixflow_tests::tiny_repository::tiny_repository;
 use helixflow_tests::{python, scrape, tool, workspace_root};
 use serde_json::{Value, json};
 
@@ -49,7 +50,7 @@ fn wait_for_no_rules(rack: &Rack, nodes: &[usize]) -> Result<()> {
 }
 
 fn start_stand_ins() -> Result<Rack> {
-    let mut rack = Rack::new(TIMEOUT)?;
+    let mut rack = Rack::new(TIMEOUT, 1)?;
 
     let notes = rack.folder().join("notes");
     fs::create_dir(&notes)?;
@@ -89,7 +90,7 @@ fn the_rules_follow_a_group_through_a_killed_node_and_a_move() -> Result<()> {
     })?;
     check_closed(&rack, STRANGER, head, &others)?;
     check_closed(&rack, spare, head, &others)?;
-    assert_eq!(count_reached(&rack, head, follower)?, 1, "a member does not reach the other");
+    rack.wait_for("the head to reach its follower", || Ok(count_reached(&rack, head, follower)? == 1))?;
 
     assert!(rack.check(head)?.contains("firewall: only the peers"), "{}", rack.check(head)?);
     assert!(rack.violations("encryption")?.contains("other members of its group"));
@@ -112,7 +113,7 @@ fn the_rules_follow_a_group_through_a_killed_node_and_a_move() -> Result<()> {
     wait_for_answer(&rack)?;
     wait_for_no_rules(&rack, &[follower])?;
     rack.wait_for("the end of the old group", || Ok(count_reached(&rack, follower, head)? == 0))?;
-    assert_eq!(count_reached(&rack, head, spare)?, 1, "a member does not reach the new one");
+    rack.wait_for("the head to reach the new member", || Ok(count_reached(&rack, head, spare)? == 1))?;
 
     rack.kill(spare);
     rack.stop_engines(spare)?;
@@ -122,21 +123,31 @@ fn the_rules_follow_a_group_through_a_killed_node_and_a_move() -> Result<()> {
     wait_for_no_rules(&rack, &[head])
 }
 
-/// Starts nodes with real vLLM, and returns them with the folder of a model. The machines do not reach the hub.
-fn start_vllm() -> Result<(Rack, String)> {
-    let mut rack = Rack::new(Duration::from_mins(8))?;
+fn start_vllm() -> Result<Rack> {
     let mut engine = engine_keys(128 << 20)?;
     engine["environment"]["UCX_NET_DEVICES"] = json!("eth0");
 
+    let mut rack = Rack::new(Duration::from_mins(8), 120)?;
+    rack.start(engine, [2, 1, 1])?;
+    Ok(rack)
+}
+
+/// Returns the folder of a real model. The machines do not reach the hub.
+fn download_model(rack: &Rack) -> Result<String> {
     let model = rack.folder().join("model").to_string_lossy().into_owned();
-    let download = "import sys, huggingface_hub as hub; \
-        hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=['config.json', 'tokenizer*.json', 'model.safetensors'])";
-    let python = engine["command"][0].as_str().context("Python")?;
-    stdout_of(Command::new(python).args(["-c", download, REPOSITORY, &model]).output()?)?;
+    let hub = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".to_owned());
+
+    for file in ["config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors"] {
+        let mut curl = Command::new(tool("curl")?);
+        curl.args(["--fail", "--silent", "--show-error", "--location", "--max-time", "900", "--create-dirs"]);
+        curl.arg("--output")
+            .arg(format!("{model}/{file}"))
+            .arg(format!("{hub}/{REPOSITORY}/resolve/main/{file}"));
+        stdout_of(curl.output()?)?;
+    }
     stdout_of(Command::new("chmod").args(["-R", "a+rX", &model]).output()?)?;
 
-    rack.start(engine, [2, 1, 1])?;
-    Ok((rack, model))
+    Ok(model)
 }
 
 /// Deploys a shape on real vLLM, and tries its ports before and after a restart of its nodes. Returns its nodes.
@@ -189,7 +200,8 @@ fn check_peers_reach_each_other(rack: &Rack, nodes: &[usize]) -> Result<()> {
 #[test]
 #[ignore = "needs root and vLLM: make verify-engine-firewall"]
 fn no_other_machine_reaches_vllm_with_two_workers() -> Result<()> {
-    let (mut rack, model) = start_vllm()?;
+    let mut rack = start_vllm()?;
+    let model = download_model(&rack)?;
     let deployment =
         json!({ "model": model, "engine": "vllm", "context": 512, "nodes": 1, "tensor_parallel_size": 2 });
 
@@ -202,7 +214,8 @@ fn no_other_machine_reaches_vllm_with_two_workers() -> Result<()> {
 #[test]
 #[ignore = "needs root and vLLM: make verify-engine-firewall"]
 fn no_other_machine_reaches_a_group_of_vllm() -> Result<()> {
-    let (mut rack, model) = start_vllm()?;
+    let mut rack = start_vllm()?;
+    let model = download_model(&rack)?;
     let deployment = json!({ "model": model, "engine": "vllm", "context": 512, "nodes": 2, "tensor_parallel_size": 2, "pipeline_parallel_size": 1 });
 
     let nodes = check_shape(&mut rack, &deployment, 2)?;
@@ -212,7 +225,8 @@ fn no_other_machine_reaches_a_group_of_vllm() -> Result<()> {
 #[test]
 #[ignore = "needs root and vLLM: make verify-engine-firewall"]
 fn no_other_machine_reaches_a_prefill_pool_of_vllm() -> Result<()> {
-    let (mut rack, model) = start_vllm()?;
+    let mut rack = start_vllm()?;
+    let model = download_model(&rack)?;
     let deployment = json!({
         "model": model, "engine": "vllm", "context": 512, "gpus": 1, "node_selector": { "gpus": "1" }, "prefill": { "min_tokens": 100 },
     });
@@ -235,4 +249,40 @@ fn no_other_machine_reaches_a_prefill_pool_of_vllm() -> Result<()> {
     println!("{transferred} tokens were transferred");
     assert!(transferred > 200.0, "the decode replica has computed the prompt itself");
     check_peers_reach_each_other(&rack, &nodes)
+}
+
+#[test]
+#[ignore = "needs root and vLLM: make verify-engine-firewall"]
+fn vllm_pulls_a_conversation_from_a_drained_machine_through_both_firewalls() -> Result<()> {
+    let rack = start_vllm()?;
+
+    let model = rack.folder().join("model");
+    fs::create_dir(&model)?;
+    for (name, content) in tiny_repository() {
+        fs::write(model.join(name), content)?;
+    }
+    fs::write(
+        model.join("chat_template.jinja"),
+        "{% for message in messages %}{{ message.content }}{% endfor %}",
+    )?;
+
+    let deployment = json!({
+        "model": model, "engine": "vllm", "context": 2304, "gpus": 1, "kv_cache": { "host": "256MiB" }, "engine_args": ["--enforce-eager"],
+    });
+    let [source] = rack.deploy(&deployment, 1)?[..].try_into()?;
+    wait_for_answer(&rack)?;
+
+    check_closed(&rack, STRANGER, source, &[NODE_PORT])?;
+    assert!(rack.violations("encryption")?.contains("pull its KV cache"));
+
+    rack.chat(&format!("{}\ngo\n", "abcdefg".repeat(295)))?;
+    rack.admin(&["node", "drain", &source.to_string()])?;
+    rack.wait_for("the end of the handover", || Ok(rack.admin(&["events"])?.contains("HandoverEnded")))?;
+
+    let events = rack.admin(&["events"])?;
+    let event = events.lines().find(|line| line.contains("HandoverEnded")).unwrap_or_default();
+    println!("{event}");
+    assert!(event.contains("1 of 1") && event.contains("(2048 from caches"), "{events}");
+
+    wait_for_no_rules(&rack, &[source])
 }

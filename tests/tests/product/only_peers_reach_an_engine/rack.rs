@@ -36,6 +36,8 @@ pub(super) struct Rack {
     folder: TempDir,
     /// The time limit of each wait.
     patience: Duration,
+    /// Also the time for which a machine stays a peer after its replica has gone.
+    drain_timeout_s: u32,
 }
 
 impl Drop for Rack {
@@ -49,12 +51,19 @@ impl Drop for Rack {
 }
 
 impl Rack {
-    pub(super) fn new(patience: Duration) -> Result<Self> {
+    pub(super) fn new(patience: Duration, drain_timeout_s: u32) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         fs::set_permissions(folder.path(), Permissions::from_mode(0o755))?;
 
         let network = Namespaces::new(STRANGER)?;
-        Ok(Self { daemons: BTreeMap::new(), bystanders: Vec::new(), network, folder, patience })
+        Ok(Self {
+            daemons: BTreeMap::new(),
+            bystanders: Vec::new(),
+            network,
+            folder,
+            patience,
+            drain_timeout_s,
+        })
     }
 
     pub(super) fn folder(&self) -> &Path {
@@ -77,7 +86,8 @@ impl Rack {
 
             let keys = json!({
                 "engine_user": "nobody", "engine_firewall": true, "engines": [engine], "labels": { "gpus": gpus.to_string() },
-                "simulated": { "gpus": gpus }, "memory": 16_000_000_000_u64, "threads": 1, "drain_timeout_s": 1,
+                "simulated": { "gpus": gpus }, "memory": 16_000_000_000_u64, "threads": 1, "drain_timeout_s": self.drain_timeout_s,
+                "kv_pull_network": "10.77.0.0/24",
             });
             self.configure(node, &keys)?;
 
@@ -213,6 +223,15 @@ impl Rack {
 
     pub(super) fn answer(&self, prompt: &str) -> Result<String> {
         self.admin(&["generate", "--model=m", "--max-tokens=8", "--temperature=0", prompt])
+    }
+
+    /// Holds one conversation, with a turn for each line.
+    pub(super) fn chat(&self, lines: &str) -> Result<String> {
+        let input = self.folder().join("turns");
+        fs::write(&input, lines)?;
+
+        let mut command = self.command(COORDINATOR, &["chat", "--model=m", "--max-tokens=4"])?;
+        stdout_of(command.stdin(File::open(input)?).output()?)
     }
 
     /// Returns the records of a node's engines.
