@@ -408,7 +408,8 @@ impl IdentityService for Service {
             return Err(status(Reason::Refused, problem));
         }
 
-        let report = (identity.role == Role::Operator)
+        // While a coordinator runs 0.1.5, nothing ends with a certificate. Without a report, the command says so.
+        let report = (identity.role == Role::Operator && state.knows_accounts())
             .then(|| report_revocation(&state, &name, &state.revocation_of_admin(&name), self.issuer.now()));
 
         tracing::warn!(%identity, "certificates revoked");
