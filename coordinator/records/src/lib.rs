@@ -85,7 +85,7 @@ struct Logs {
     imports: PathBuf,
     usage: LogPair,
     audit: LogPair,
-    /// What members do with their own accounts. In files of their own, they displace no action of an admin.
+    /// The audit log of members' actions. It has its own files, so that its entries displace no action of an admin.
     members: RecordLog,
     /// When tenants were erased: their requests that still ran are recorded without names.
     erased: RwLock<BTreeMap<String, i64>>,

@@ -90,7 +90,7 @@ impl Service {
         }
     }
 
-    /// Lets these tenants get limits and regions before anybody has signed in to them.
+    /// Sets the tenants of `console.oidc.groups`, which can get limits and regions before their first sign-in.
     pub(crate) fn with_mapped_tenants(self, mapped_tenants: BTreeSet<TenantId>) -> Self {
         Self { mapped_tenants, ..self }
     }

@@ -1,4 +1,4 @@
-//! The audit entries of what no gRPC service records: sign-ins, own keys, and denials. Members have a rate limit for all that makes one.
+//! The console's audit entries for sign-ins, own keys and denials, and the rate limit for a member's changes.
 
 use helixflow_policy::change_rate::CHANGE_BURST;
 use helixflow_policy::state::{ConsoleRole, Person};

@@ -61,7 +61,7 @@ pub(super) struct Vouched {
     pub(super) groups: Groups,
 }
 
-/// What the provider says about a person's groups.
+/// The groups claim of a person's token.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Groups {
     Listed(BTreeSet<String>),

@@ -166,7 +166,7 @@ fn action_at(path: &str) -> Option<&'static str> {
 }
 
 impl Console {
-    /// Returns what records the actions with a sign-in that has ended. The port refuses those before they reach a route.
+    /// Returns the observer that audits actions with an ended sign-in. The port refuses such calls before they reach a route.
     pub(crate) fn on_refusal(&self) -> OnRefusal {
         let auditor = Arc::clone(&self.auditor);
 

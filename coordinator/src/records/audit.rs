@@ -44,7 +44,7 @@ const MAX_REFUSALS: u32 = 10;
 /// The operator of a caller without a certificate or a credential.
 const ANONYMOUS: &str = "anonymous";
 
-/// What a signed-in person does in the console without a gRPC method.
+/// An audited action in the console that no gRPC method carries out, such as a sign-in.
 pub(crate) struct ConsoleAction {
     pub(crate) method: &'static str,
     pub(crate) operator: String,

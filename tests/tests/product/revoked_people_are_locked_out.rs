@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use company::{Company, OPS, STAFF};
 
-/// All that one person has had.
+/// The sign-ins, keys, links and batches that one person has had.
 #[derive(Default)]
 struct Credentials {
     sign_ins_and_keys: Vec<String>,

@@ -4,8 +4,9 @@
 //! from anybody but its peers. They touch no other packet of a connection: established ones outlast every change, transfers lose no
 //! speed, and the machine needs no connection tracking.
 //!
-//! That alone can be got round. Unanswered attempts fill the port's queue, and Linux then answers with SYN cookies, which have no owner.
-//! So the first dropped answer also notes its port, and further attempts at that port are dropped as they arrive.
+//! A filter of answers alone can be bypassed. Unanswered attempts fill the port's SYN queue, and Linux then answers with SYN cookies,
+//! which have no owner. So the first dropped answer also notes its port, and further attempts at that port are dropped as they
+//! arrive.
 
 use std::net::IpAddr;
 

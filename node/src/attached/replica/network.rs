@@ -1,6 +1,6 @@
 //! Keeps the firewall in line with the node's engines, and lists those that talk to other machines.
 //!
-//! Both go by the engines' folders, which also have the engines that sleep, that are being stopped, or that no shard has adopted yet.
+//! The firewall and the list go by the engines' folders, which also have the engines that sleep, that are being stopped, or that no shard has adopted yet.
 
 use std::collections::BTreeMap;
 use std::io;

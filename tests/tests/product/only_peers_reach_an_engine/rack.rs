@@ -36,7 +36,7 @@ pub(super) struct Rack {
     folder: TempDir,
     /// The time limit of each wait.
     patience: Duration,
-    /// Also the time for which a machine stays a peer after its replica has gone.
+    /// The nodes' drain timeout, for which a machine also stays a peer after its replica has gone.
     drain_timeout_s: u32,
 }
 
@@ -258,7 +258,7 @@ impl Rack {
         Ok(ports.filter(|port| *port != BYSTANDER_PORT).collect())
     }
 
-    /// Returns those of a node's ports that a machine reaches, over IPv4 or IPv6.
+    /// Returns the ports in `ports` at which the machine `from` can connect to a node, over IPv4 or IPv6.
     pub(super) fn reachable(&self, from: usize, node: usize, ports: &BTreeSet<u16>) -> Result<BTreeSet<u16>> {
         // A real engine is not flooded by a peer that it admits.
         let attempts = if from == STRANGER { ATTEMPTS } else { "1" };

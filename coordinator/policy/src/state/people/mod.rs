@@ -34,7 +34,7 @@ pub enum ConsoleRole {
 }
 
 impl ConsoleRole {
-    /// Returns its name in commands and configurations.
+    /// Returns the role's name in commands and configurations.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Member => "member",

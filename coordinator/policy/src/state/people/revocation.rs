@@ -1,4 +1,4 @@
-//! Decides what ends with a person, with an admin's certificate, or with the membership of a group.
+//! Selects the sign-ins, keys and batches that end with a person, with an admin's certificate, or with the membership of a group.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::identity::Holder;
 use super::{AccountId, PeopleChange, SignIn};
 use crate::state::{BatchChange, BatchRecord, BatchStep, ClusterState, CommandOutcome, Key, KeyDigest};
 
-/// What a revocation ends.
+/// The sign-ins, keys and batches that a revocation ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocation {
     /// The sign-ins and links.
@@ -20,7 +20,7 @@ pub struct Revocation {
 }
 
 impl ClusterState {
-    /// Returns what ends with the person of this name.
+    /// Returns the sign-ins, keys and batches of the person with this name.
     pub fn revocation_of_person(&self, name: &str) -> Revocation {
         // Coordinators of 0.1.5 compare the capitals too, and cancel no batches.
         if !self.knows_accounts() {
@@ -39,7 +39,7 @@ impl ClusterState {
         revocation
     }
 
-    /// Returns what ends with the certificates of an admin: the person of that name, and the sign-ins from all links that the admin has
+    /// Returns the revocation that goes with an admin's certificates: the person of that name, and the sign-ins from all links that the admin has
     /// printed, since the admin may have opened any of them.
     pub fn revocation_of_admin(&self, name: &str) -> Revocation {
         if !self.knows_accounts() {
