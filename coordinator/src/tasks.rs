@@ -447,7 +447,7 @@ impl Tasks {
         let hello = Hello::new(self.config.cluster.clone());
         let disk_runtime = threads.disk.handle();
         self.run_until_stopped(Box::pin(self.health.clone().run(
-            self.raft.state(),
+            self.raft.clone(),
             hello,
             disk_runtime.clone(),
         )));

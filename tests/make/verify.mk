@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-engine-firewall verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
+        verify-month verify-runbooks verify-engine-firewall verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -268,6 +268,24 @@ verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade
 
 verify-load-balancer: $(BUILD_BINARY) $(DEPLOYMENT)/installed $(BIN)/haproxy ## Restart and kill coordinators behind the manual's HAProxy; expect no failed request
 	$(DEPLOYMENT)/bin/python tests/scripts/verify_load_balancer.py $(BINARY) $(BIN)/haproxy
+
+# With VLLM_MONTH=1, the month runs on real vLLM, without the events that need a stand-in.
+VLLM_MONTH   :=
+MONTH        := $(CARGO_TARGET_DIR)/month/$(if $(VLLM_MONTH),vllm-)seed-$(SEED)
+MONTH_MODELS := $(MODELS)/SmolLM2-135M-Instruct $(MODELS)/SmolLM2-360M-Instruct
+MONTH_OPTIONS = --binary $(RELEASE) --nvml-stub $(dir $(RELEASE))libhelixflow_nvml_stub.so --haproxy $(BIN)/haproxy \
+                --folder $(MONTH) --seed $(SEED) $(if $(VLLM_MONTH),--vllm $(VLLM)/bin/python $(MONTH_MODELS))
+
+# The host of the containers has a read-only root file system, so the month's folder has to be a mount of its own.
+verify-month: export PYTHONPATH := $(CURDIR)/tests/scripts:$(CURDIR)/tests/deployment
+verify-month: $(if $(VLLM_MONTH),$(VLLM)/installed $(MONTH_MODELS))
+verify-month: release $(DEPLOYMENT)/installed $(CONTAINERS)/installed $(BIN)/curl $(BIN)/haproxy ## As root, take three machines through a month's events in the order of SEED; VLLM_MONTH=1 uses real vLLM
+	cargo build --profile $(PROFILE) --locked --package helixflow-nvml-stub
+	rm -rf $(MONTH) && mkdir -p $(MONTH)
+	unshare --mount sh -c 'mount --bind $(MONTH) $(MONTH) && exec $(CONTAINER_HOST) $(DEPLOYMENT)/bin/python -Bu -m month $(MONTH_OPTIONS) $(ARGS)'
+
+verify-runbooks: site $(BROWSER)/installed ## Search the manual in Chromium for the text of each notification; expect its runbook
+	$(BROWSER)/bin/python -B tests/scripts/search_runbooks.py $(CARGO_TARGET_DIR)/site
 
 PICTURES := $(CARGO_TARGET_DIR)/page
 

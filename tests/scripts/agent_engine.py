@@ -52,6 +52,8 @@ def chunk(data: bytes) -> bytes:
 class Rank:
     """A data-parallel rank, with its own cache and batch."""
 
+    answers_checks = False
+
     def __init__(self, arguments: argparse.Namespace, index: int) -> None:
         self.name, self.port, self.index = arguments.served_model_name, arguments.port, index
         self.settings = Settings(**json.loads(arguments.settings.read_text()))
@@ -69,7 +71,7 @@ class Rank:
     async def generate(self, body: bytes, writer: asyncio.StreamWriter) -> None:
         arrival, request, settings = time.monotonic(), json.loads(body), self.settings
         writer.write(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n")
-        if is_quick_check(request):
+        if is_quick_check(request) and not self.answers_checks:
             end = self.event([{"index": 0, "delta": {}, "token_ids": [], "finish_reason": "stop"}])
             return writer.write(chunk(end) + chunk(b"[DONE]") + b"0\r\n\r\n")
 
@@ -151,9 +153,9 @@ class Rank:
 
 
 class Engine:
-    def __init__(self, arguments: argparse.Namespace) -> None:
+    def __init__(self, arguments: argparse.Namespace, rank_class: type[Rank]) -> None:
         self.name = arguments.served_model_name
-        self.ranks = [Rank(arguments, index) for index in range(arguments.data_parallel_size)]
+        self.ranks = [rank_class(arguments, index) for index in range(arguments.data_parallel_size)]
 
     def page(self, path: str) -> str | None:
         return {
@@ -179,7 +181,7 @@ class Engine:
                     return
 
 
-async def main() -> None:
+async def main(rank_class: type[Rank] = Rank) -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("settings", type=pathlib.Path)
     parser.add_argument("--port", type=int)
@@ -188,7 +190,7 @@ async def main() -> None:
     parser.add_argument("--kv-transfer-config")
     parser.add_argument("--data-parallel-size", type=int, default=1)
     arguments = parser.parse_known_args()[0]
-    engine = Engine(arguments)
+    engine = Engine(arguments, rank_class)
     await asyncio.sleep(engine.ranks[0].settings.start_seconds)
     for rank in engine.ranks:
         await rank.tiers.listen(rank.index)

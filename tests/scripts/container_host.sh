@@ -28,17 +28,6 @@ mount_files() {
   mount --make-rshared /
 }
 
-# The kubelet and Docker insist on setting these for the whole kernel, so they get files in their place.
-protect_kernel_settings() {
-  local name
-  for name in fs kernel vm; do mount --bind -o ro /proc/sys/$name /proc/sys/$name; done
-  for name in kernel/{panic,panic_on_oops,keys/root_maxbytes,keys/root_maxkeys} vm/{overcommit_memory,panic_on_oom}; do
-    [[ -e /proc/sys/$name ]] || continue
-    cat /proc/sys/$name >"/run/${name//\//-}"
-    mount --bind "/run/${name//\//-}" /proc/sys/$name
-  done
-}
-
 # Each hierarchy has the caller's own cgroup as its root.
 mount_cgroups() {
   local controllers
@@ -66,7 +55,7 @@ container_cgroups() {
 shut_down() {
   { kill -KILL -1 && wait; } 2>/dev/null || true
   sleep 1
-  container_cgroups | comm -13 /run/earlier-cgroups - | tac | xargs --no-run-if-empty rmdir || true
+  container_cgroups | comm -13 /run/earlier-cgroups - | tac | xargs --no-run-if-empty rmdir --ignore-fail-on-non-empty || true
 }
 
 # start SOCKET PROGRAM ARGUMENT…: starts a daemon, and waits for its socket.
@@ -79,7 +68,7 @@ start() {
 }
 
 mount_files
-protect_kernel_settings
+"$(dirname "$0")/protect_kernel_settings.sh"
 mount_cgroups
 container_cgroups >/run/earlier-cgroups
 trap shut_down EXIT

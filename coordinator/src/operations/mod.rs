@@ -251,7 +251,7 @@ impl OperationsService for Service {
         &self,
         request: Request<DescribeHealthRequest>,
     ) -> Result<Response<CoordinatorHealth>, Status> {
-        Ok(Response::new(self.health.answer_poll(request.into_inner())))
+        Ok(Response::new(self.health.answer_poll(request.into_inner(), self.raft.status().quorum_age)))
     }
 
     async fn forecast_capacity(

@@ -19,6 +19,7 @@ use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
     CertificateValidity, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest, DescribeStorageRequest,
 };
+use helixflow_raft::Handle;
 use helixflow_records::Recorder;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
@@ -34,6 +35,9 @@ use crate::digests::CHANNEL_OPTIONS;
 use crate::notifications::Receivers;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// A coordinator that has had no contact with a majority for this long polls sooner, to learn whether the others have one.
+const URGENT_QUORUM_AGE: Duration = Duration::from_secs(3);
+const URGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The outcome of this coordinator's last backup; `None` if it has scheduled backups, but does not lead or has not tried one.
@@ -59,6 +63,8 @@ pub(crate) struct HealthMonitor {
     pub(crate) traffic: Arc<TrafficLog>,
     /// `None` for a coordinator that has not answered the last poll.
     others: watch::Sender<BTreeMap<CoordinatorId, Option<Answer>>>,
+    /// The coordinators that have not answered the last poll, each with the end of the first poll that it missed.
+    silent_since: watch::Sender<BTreeMap<CoordinatorId, Instant>>,
 }
 
 /// The health of another coordinator, and when it has arrived.
@@ -73,6 +79,23 @@ impl Answer {
     fn clock_unix_ms(&self) -> Option<i64> {
         Some(self.health.clock_unix_ms?.saturating_add(self.at.elapsed().as_millis() as i64))
     }
+
+    /// Returns the health with its clock and its ages advanced to the present.
+    fn present_health(&self) -> CoordinatorHealth {
+        let advance = |age_ms: u64| age_ms.saturating_add(milliseconds(self.at.elapsed()));
+        let answer_ages = self.health.answer_ages_ms.iter().map(|(id, age_ms)| (*id, advance(*age_ms)));
+
+        CoordinatorHealth {
+            clock_unix_ms: self.clock_unix_ms(),
+            quorum_age_ms: self.health.quorum_age_ms.map(advance),
+            answer_ages_ms: answer_ages.collect(),
+            ..self.health.clone()
+        }
+    }
+}
+
+fn milliseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl HealthMonitor {
@@ -100,6 +123,7 @@ impl HealthMonitor {
             backup: watch::Sender::new(config.backups.is_none().then_some(Ok(()))),
             relayed_nodes: watch::Sender::default(),
             others: watch::Sender::default(),
+            silent_since: watch::Sender::default(),
         }
     }
 
@@ -126,35 +150,58 @@ impl HealthMonitor {
             has_only_local_backups: self.has_only_local_backups,
             local_backup_error: self.local_backup_error.borrow().clone().unwrap_or_default(),
             storage: Some(self.own_storage()),
-            write_time_ms: self.probe.time().map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+            write_time_ms: self.probe.time().map(milliseconds),
             write_error: self.probe.error().unwrap_or_default(),
             certificates: certificates.collect(),
             backup_error: self.backup.borrow().clone().map(|outcome| outcome.err().unwrap_or_default()),
             webhooks: self.receivers.last_errors(),
             relayed_nodes: self.relayed_nodes.borrow().iter().map(|node| node.0).collect(),
+
+            // Only the answer to a poll has these.
             traffic: Vec::new(),
+            quorum_age_ms: None,
+            answer_ages_ms: BTreeMap::new(),
         }
     }
 
     /// Answers the poll of another coordinator.
-    pub(crate) fn answer_poll(&self, request: DescribeHealthRequest) -> CoordinatorHealth {
+    pub(crate) fn answer_poll(
+        &self,
+        request: DescribeHealthRequest,
+        quorum_age: Option<Duration>,
+    ) -> CoordinatorHealth {
         let share = |first_minute| self.traffic.with_history(|history, _| history.share(first_minute));
         let traffic = request.traffic_from_minute.map(share).unwrap_or_default();
 
-        CoordinatorHealth { traffic: traffic.into_iter().map(traffic_to_wire).collect(), ..self.own() }
+        let others = self.others.borrow();
+        let answer_ages = others
+            .iter()
+            .filter_map(|(id, answer)| Some((id.0, milliseconds(answer.as_ref()?.at.elapsed()))));
+
+        CoordinatorHealth {
+            traffic: traffic.into_iter().map(traffic_to_wire).collect(),
+            quorum_age_ms: quorum_age.map(milliseconds),
+            answer_ages_ms: answer_ages.collect(),
+            ..self.own()
+        }
     }
 
     /// Returns the health of this coordinator and of those that the last poll has asked.
     pub(crate) fn all(&self) -> BTreeMap<CoordinatorId, Option<CoordinatorHealth>> {
-        let health = |answer: &Answer| CoordinatorHealth {
-            clock_unix_ms: answer.clock_unix_ms(),
-            ..answer.health.clone()
-        };
-        let mut all: BTreeMap<_, _> =
-            self.others.borrow().iter().map(|(id, answer)| (*id, answer.as_ref().map(health))).collect();
+        let mut all: BTreeMap<_, _> = self
+            .others
+            .borrow()
+            .iter()
+            .map(|(id, answer)| (*id, answer.as_ref().map(Answer::present_health)))
+            .collect();
 
         all.insert(self.id, Some(self.own()));
         all
+    }
+
+    /// Returns how long each coordinator that does not answer has been silent.
+    pub(crate) fn silent_for(&self) -> BTreeMap<CoordinatorId, Duration> {
+        self.silent_since.borrow().iter().map(|(id, since)| (*id, since.elapsed())).collect()
     }
 
     /// Returns the storage of this coordinator and of those that have answered the last poll.
@@ -171,23 +218,18 @@ impl HealthMonitor {
     }
 
     /// Probes the disk on a thread of `disk_runtime` and polls the other coordinators, for as long as it is polled itself.
-    pub(crate) async fn run(
-        self,
-        state: watch::Receiver<Arc<ClusterState>>,
-        hello: Hello,
-        disk_runtime: Runtime,
-    ) {
+    pub(crate) async fn run(self, raft: Handle, hello: Hello, disk_runtime: Runtime) {
         let probing = self.probe.clone().run(Arc::clone(&self.env.disk), self.data_dir.clone(), disk_runtime);
-        join(probing, self.poll_others(state, hello)).await;
+        join(probing, self.poll_others(raft, hello)).await;
     }
 
-    async fn poll_others(&self, state: watch::Receiver<Arc<ClusterState>>, hello: Hello) {
+    async fn poll_others(&self, raft: Handle, hello: Hello) {
         let mut channels: BTreeMap<(CoordinatorId, String), Option<Channel>> = BTreeMap::new();
         let mut first_minutes: BTreeMap<CoordinatorId, u64> = BTreeMap::new();
 
         loop {
-            sleep(POLL_INTERVAL).await;
-            let state = Arc::clone(&state.borrow());
+            wait_for_next_poll(&raft).await;
+            let state = Arc::clone(&raft.state().borrow());
             channels.retain(|(id, address), _| {
                 state.coordinators().get(id).is_some_and(|coordinator| coordinator.grpc == *address)
             });
@@ -208,8 +250,18 @@ impl HealthMonitor {
             first_minutes = self.copy_traffic(&mut answers, &first_minutes, &state);
 
             self.clock.compare(answers.iter().filter_map(|(_, answer)| answer.as_ref()?.clock_unix_ms()));
+            self.note_silence(&answers);
             self.others.send_replace(answers.into_iter().collect());
         }
+    }
+
+    fn note_silence(&self, answers: &[(CoordinatorId, Option<Answer>)]) {
+        let now = Instant::now();
+        let silent = answers.iter().filter(|(_, answer)| answer.is_none());
+
+        self.silent_since.send_modify(|since| {
+            *since = silent.map(|(id, _)| (*id, since.get(id).copied().unwrap_or(now))).collect();
+        });
     }
 
     /// Moves the counts of prompts from the answers into the history. Returns the minute from which each coordinator is asked next.
@@ -238,6 +290,17 @@ impl HealthMonitor {
         });
 
         first_minutes
+    }
+}
+
+async fn wait_for_next_poll(raft: &Handle) {
+    let began = Instant::now();
+
+    while began.elapsed() < POLL_INTERVAL {
+        sleep(URGENT_POLL_INTERVAL).await;
+        if raft.status().quorum_age.is_none_or(|age| age >= URGENT_QUORUM_AGE) {
+            return;
+        }
     }
 }
 

@@ -117,6 +117,7 @@ impl Problems {
                 id: raft.id,
                 voters: raft.voters,
                 quorum_age: raft.quorum_age,
+                silent_for: self.health.as_ref().map(HealthMonitor::silent_for).unwrap_or_default(),
                 misdirected_message: raft.misdirected_message,
                 advice: *self.advice.borrow(),
             },

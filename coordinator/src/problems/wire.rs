@@ -40,6 +40,12 @@ pub(super) fn health_from_wire(
         clock_unix_ms: wire.clock_unix_ms,
         expired_nodes: wire.expired_nodes.iter().filter_map(|uuid| uuid.parse().ok()).collect(),
         has_only_local_backups: wire.has_only_local_backups,
+        quorum_age: wire.quorum_age_ms.map(Duration::from_millis),
+        answer_ages: wire
+            .answer_ages_ms
+            .into_iter()
+            .map(|(id, age_ms)| (CoordinatorId(id), Duration::from_millis(age_ms)))
+            .collect(),
         local_backup_error: error(wire.local_backup_error),
         webhooks: wire.webhooks.into_iter().map(|(name, text)| (name, error(text))).collect(),
     });

@@ -21,6 +21,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nvml_wrapper_sys::bindings::{nvmlDevice_t, nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT, nvmlReturn_t};
@@ -37,7 +38,11 @@ const INSTANCE_BITS: usize = 8;
 static IS_HUNG: AtomicBool = AtomicBool::new(false);
 
 /// The current script.
-pub(crate) struct Script(Value);
+#[derive(Clone)]
+pub(crate) struct Script(Arc<Value>);
+
+/// The script that was read last, with its text. The eight GPUs of a machine cause thousands of reads a second.
+static LAST_READ: Mutex<Option<(Vec<u8>, Script)>> = Mutex::new(None);
 
 /// A GPU, or a MIG instance of it.
 pub(crate) struct Gpu<'s> {
@@ -80,7 +85,16 @@ impl Script {
     /// Reads the script. Tests replace the file atomically.
     pub(crate) fn read() -> Self {
         let text = std::fs::read(path()).unwrap_or_default();
-        Self(serde_json::from_slice(&text).unwrap_or_default())
+        let mut last_read = LAST_READ.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((last_text, script)) = last_read.as_ref()
+            && *last_text == text
+        {
+            return script.clone();
+        }
+
+        let script = Self(Arc::new(serde_json::from_slice(&text).unwrap_or_default()));
+        *last_read = Some((text, script.clone()));
+        script
     }
 
     pub(crate) fn text<'s>(&'s self, key: &str, default: &'s str) -> &'s str {
@@ -122,9 +136,10 @@ impl Gpu<'_> {
 
 /// Runs a call that concerns no GPU, as the script says.
 pub(crate) fn stub_call(call: &str, answer: impl FnOnce(&Script) -> nvmlReturn_t) -> nvmlReturn_t {
-    let script = Script::read();
-    let error = injected_error(call, &script.0, || Script::read().0);
-    error.unwrap_or_else(|| answer(&Script::read()))
+    match inject_faults(call, Script::read(), |script| &script.0) {
+        Ok(script) => answer(&script),
+        Err(error) => error,
+    }
 }
 
 /// Runs a call that concerns a GPU, as the script says.
@@ -133,34 +148,44 @@ pub(crate) fn stub_gpu_call(
     device: nvmlDevice_t,
     answer: impl FnOnce(&Gpu<'_>) -> nvmlReturn_t,
 ) -> nvmlReturn_t {
-    let now = || Script::read().gpu(device).map(|gpu| gpu.gpu.clone()).unwrap_or_default();
-    stub_call(call, |_| {
-        let error = injected_error(call, &now(), now);
-        error.unwrap_or_else(|| {
-            let script = Script::read();
-            script.gpu(device).map_or(nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT, |gpu| answer(&gpu))
-        })
+    stub_call(call, |script| {
+        match inject_faults(call, script.clone(), |script| {
+            script.gpu(device).map_or(&Value::Null, |gpu| gpu.gpu)
+        }) {
+            Ok(script) => {
+                script.gpu(device).map_or(nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT, |gpu| answer(&gpu))
+            }
+            Err(error) => error,
+        }
     })
 }
 
-/// Hangs or crashes if the script says so; else returns the error that the call must return, if any.
-fn injected_error(call: &str, script: &Value, now: impl Fn() -> Value) -> Option<nvmlReturn_t> {
-    let names = |script: &Value, key: &str| {
-        script[key].as_array().is_some_and(|calls| calls.iter().any(|named| named == call))
+/// Hangs, crashes or fails if a part of the script says so. Returns the script as it is after any wait.
+fn inject_faults(
+    call: &str,
+    mut script: Script,
+    part: impl Fn(&Script) -> &Value,
+) -> Result<Script, nvmlReturn_t> {
+    let lists_call = |script: &Script, key: &str| {
+        part(script)[key].as_array().is_some_and(|calls| calls.iter().any(|named| named == call))
     };
 
-    if names(script, "crash") {
+    if lists_call(&script, "crash") {
         std::process::abort();
     }
 
-    if names(script, "held") {
+    if lists_call(&script, "held") {
         IS_HUNG.store(true, Ordering::SeqCst);
     }
-    while IS_HUNG.load(Ordering::SeqCst) || names(&now(), "blocked") {
+    while IS_HUNG.load(Ordering::SeqCst) || lists_call(&script, "blocked") {
         sleep();
+        script = Script::read();
     }
 
-    error(&now(), call)
+    match error(part(&script), call) {
+        Some(error) => Err(error),
+        None => Ok(script),
+    }
 }
 
 /// Returns the error that the script has for a call.

@@ -8,6 +8,7 @@ use helixflow_proto::v1::{Duty, NodeStatus, PlacedReplica, PlanResponse, Replica
 use tokio::time::{Instant, sleep};
 
 use super::maintenance::is_on;
+use crate::commands::plan::render;
 use crate::output::progress::Progress;
 use crate::output::terminal;
 
@@ -16,6 +17,8 @@ const POLL: Duration = Duration::from_millis(250);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long a node may refuse replicas or have a failed one, since its GPUs are read again after its start, and a replica gets further attempts.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A node reports every second. One whose machine is going down still counts as live for a lease, with its last report.
+const MAX_REPORT_AGE_MS: u64 = 3000;
 const PROGRESS: &str = "{prefix} {msg:24} [{bar:30}] {pos}/{len}";
 
 /// The state of nodes on their way back.
@@ -31,7 +34,7 @@ enum Return {
 
 /// Waits until the nodes are live, no further replica is about to be placed, and all replicas on them are ready.
 pub(super) async fn wait_until_serving(client: &Client, nodes: &[u64]) -> anyhow::Result<()> {
-    let names = nodes.iter().map(|node| format!("node-{node}")).collect::<Vec<_>>().join(", ");
+    let names = names(nodes);
     let mut progress = Progress::new(&names, PROGRESS);
     let mut last_present = Instant::now();
     let mut last_sound = Instant::now();
@@ -41,7 +44,7 @@ pub(super) async fn wait_until_serving(client: &Client, nodes: &[u64]) -> anyhow
         let answers =
             async { anyhow::Ok((client.plan(Vec::new()).await?, client.confirmed_status().await?)) }.await;
         let (is_placing, state) = match answers {
-            Ok((plan, status)) => (is_placing(&plan), judge(&status, nodes)?),
+            Ok((plan, status)) => (is_placing(&plan), judge(&status, &plan, nodes)?),
             Err(error) => (true, Return::Absent(format!("the cluster does not answer: {error}"))),
         };
 
@@ -59,7 +62,7 @@ pub(super) async fn wait_until_serving(client: &Client, nodes: &[u64]) -> anyhow
             Return::Failing(_) => last_present = Instant::now(),
             Return::Starting { ready, placed } if ready == placed && !is_placing => {
                 drop(progress);
-                return report(client, &names, ready).await;
+                return report(&names, ready);
             }
             Return::Starting { ready, placed } => {
                 last_present = Instant::now();
@@ -72,11 +75,15 @@ pub(super) async fn wait_until_serving(client: &Client, nodes: &[u64]) -> anyhow
     }
 }
 
+fn names(nodes: &[u64]) -> String {
+    nodes.iter().map(|node| format!("node-{node}")).collect::<Vec<_>>().join(", ")
+}
+
 fn is_placing(plan: &PlanResponse) -> bool {
     !plan.moves.is_empty() || plan.blocked.iter().any(|blocked| blocked.is_temporary)
 }
 
-fn judge(status: &StatusResponse, nodes: &[u64]) -> anyhow::Result<Return> {
+fn judge(status: &StatusResponse, plan: &PlanResponse, nodes: &[u64]) -> anyhow::Result<Return> {
     for id in nodes {
         let node = status
             .nodes
@@ -86,6 +93,9 @@ fn judge(status: &StatusResponse, nodes: &[u64]) -> anyhow::Result<Return> {
 
         if node.health != "live" {
             return Ok(Return::Absent(format!("node-{id} is {}", node.health)));
+        }
+        if node.report_age_ms.is_some_and(|age_ms| age_ms > MAX_REPORT_AGE_MS) {
+            return Ok(Return::Absent(format!("node-{id} has stopped reporting")));
         }
         if let Some(problem) = problem_of(node) {
             return Ok(Return::Failing(format!("node-{id} {problem}")));
@@ -98,6 +108,16 @@ fn judge(status: &StatusResponse, nodes: &[u64]) -> anyhow::Result<Return> {
         .flat_map(|model| &model.replicas)
         .filter(|replica| is_on(replica, nodes))
         .collect();
+
+    // Nodes that stay empty while a model lacks replicas do not serve again, and a script must not go on to the next machine.
+    if placed.is_empty() && !is_placing(plan) && !plan.blocked.is_empty() {
+        return Ok(Return::Failing(format!(
+            "{} is live, but gets no replica:\n{}",
+            names(nodes),
+            render(plan)
+        )));
+    }
+
     let ready = placed.iter().filter(|replica| is_ready(status, replica)).count();
 
     Ok(Return::Starting { ready: ready as u64, placed: placed.len() as u64 })
@@ -123,16 +143,41 @@ fn is_ready(status: &StatusResponse, replica: &PlacedReplica) -> bool {
     })
 }
 
-/// Nodes that stay empty while a model lacks replicas do not serve again, and a script must not go on to the next machine.
-async fn report(client: &Client, names: &str, ready: u64) -> anyhow::Result<()> {
+fn report(names: &str, ready: u64) -> anyhow::Result<()> {
     if ready > 0 {
         return terminal::line(format_args!("{names} serves again: all its replicas are ready"));
     }
 
-    let plan = client.plan(Vec::new()).await?;
-    if !plan.blocked.is_empty() {
-        bail!("{names} is live, but gets no replica:\n{}", crate::commands::plan::render(&plan));
+    terminal::line(format_args!("{names} is live, and no model needs it"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges an empty node that counts as live, while a model lacks a replica.
+    fn judge_empty_node(report_age_ms: u64) -> Return {
+        let node = NodeStatus {
+            node: 2,
+            health: "live".to_owned(),
+            report_age_ms: Some(report_age_ms),
+            ..NodeStatus::default()
+        };
+        let status = StatusResponse { nodes: vec![node], ..StatusResponse::default() };
+
+        let mut plan = PlanResponse::default();
+        plan.blocked.resize_with(1, Default::default);
+        judge(&status, &plan, &[2]).unwrap()
     }
 
-    terminal::line(format_args!("{names} is live, and no model needs it"))
+    #[test]
+    fn a_machine_that_has_just_gone_down_is_awaited_despite_its_last_report() {
+        assert_eq!(judge_empty_node(5000), Return::Absent("node-2 has stopped reporting".to_owned()));
+    }
+
+    #[test]
+    fn a_node_that_gets_no_replica_has_the_time_of_any_other_failure() {
+        let state = judge_empty_node(500);
+        assert!(matches!(&state, Return::Failing(reason) if reason.contains("gets no replica")), "{state:?}");
+    }
 }

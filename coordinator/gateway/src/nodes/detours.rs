@@ -8,18 +8,30 @@ use tokio::time::Instant;
 
 /// Without requests, nothing shows that the link has been repaired. So a detour is forgotten after this time.
 const MEMORY: Duration = Duration::from_mins(5);
+/// Detours show a broken link once they have gone on for this long. A node that restarts causes a few too, since it refuses one
+/// gateway, and accepts the next a moment later.
+const BROKEN_AFTER: Duration = Duration::from_secs(8);
 
-/// The last call to a node that took a detour, unless a direct one has followed it.
+/// The calls to a node that have taken a detour since the last direct one.
 #[derive(Debug, Default)]
 pub(crate) struct Detours {
-    /// Apart from the time, so that a direct call takes no lock.
+    /// Apart from the times, so that a direct call takes no lock.
     is_in_use: AtomicBool,
-    last: Mutex<Option<Instant>>,
+    series: Mutex<Option<DetourSeries>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct DetourSeries {
+    first: Instant,
+    last: Instant,
 }
 
 impl Detours {
     pub(crate) fn record_detour(&self) {
-        *self.last.lock() = Some(Instant::now());
+        let now = Instant::now();
+        let first = self.present_series().map_or(now, |series| series.first);
+
+        *self.series.lock() = Some(DetourSeries { first, last: now });
         self.is_in_use.store(true, Relaxed);
     }
 
@@ -30,6 +42,48 @@ impl Detours {
     }
 
     pub(crate) fn are_needed(&self) -> bool {
-        self.is_in_use.load(Relaxed) && self.last.lock().is_some_and(|last| last.elapsed() < MEMORY)
+        self.present_series().is_some_and(|series| series.last - series.first >= BROKEN_AFTER)
+    }
+
+    fn present_series(&self) -> Option<DetourSeries> {
+        let series = (*self.series.lock())?;
+        let has_ended = !self.is_in_use.load(Relaxed) || series.last.elapsed() >= MEMORY;
+
+        if has_ended { None } else { Some(series) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_detours_during_a_restart_of_the_node_are_no_broken_link() {
+        let detours = Detours::default();
+        detours.record_detour();
+        advance(Duration::from_secs(2)).await;
+        detours.record_detour();
+
+        advance(Duration::from_mins(2)).await;
+        assert!(!detours.are_needed(), "in an idle cluster, no direct call follows");
+
+        advance(MEMORY).await;
+        detours.record_detour();
+        assert!(!detours.are_needed(), "the next restart has nothing to do with the first");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lasting_detours_are_a_broken_link_until_a_direct_call() {
+        let detours = Detours::default();
+        detours.record_detour();
+        advance(BROKEN_AFTER).await;
+        detours.record_detour();
+        assert!(detours.are_needed());
+
+        detours.record_direct_call();
+        detours.record_detour();
+        assert!(!detours.are_needed());
     }
 }

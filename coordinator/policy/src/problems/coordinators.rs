@@ -17,6 +17,10 @@ pub(super) const LOW_DISK_BYTES: u64 = 512 << 20;
 const SLOW_WRITE: Duration = Duration::from_secs(1);
 /// A majority whose writes take this long lets the writes of admins time out.
 const STALLED_WRITE: Duration = Duration::from_secs(5);
+/// Coordinators that lose their majority together have last had contact with it within this time of each other.
+const SAME_LOSS: Duration = Duration::from_secs(2);
+/// Another coordinator's contact with a majority counts for this long. It is asked every few seconds while this one has none.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The subject of problems that concern no single member.
 const CLUSTER: &str = "cluster";
 
@@ -70,13 +74,31 @@ fn missing_quorum(inputs: &ProblemInputs<'_>) -> Option<ClusterProblem> {
         None => "since it started".to_owned(),
     };
 
-    let cause = format!(
-        "{id} has had no contact with a majority ({needed} of {voters} voters) {duration}, so nothing can be written"
-    );
-    let next_step =
-        "start the missing ones; use helixflow coordinator recover only if they are lost for good";
+    let loss = format!("{id} has had no contact with a majority ({needed} of {voters} voters) {duration}");
     let since = inputs.before_now(group.quorum_age.unwrap_or(inputs.now));
+
+    // The cluster works, so a recovery would only stop its other coordinators.
+    if let Some(witness) = coordinator_with_quorum(inputs) {
+        let cause = format!(
+            "{loss}, but {witness} has. The cluster works, and {id} serves from its last known state"
+        );
+        let next_step = format!("check the network and the firewall between {id} and the leader");
+        let problem = ClusterProblem::new(ProblemKind::NoQuorum, id, cause, next_step);
+        return Some(ClusterProblem { since, severity: ProblemSeverity::Warning, ..problem });
+    }
+
+    let cause = format!("{loss}, so nothing can be written");
+    let next_step = "check the network, and start the missing ones; use helixflow coordinator recover only if they are lost for good";
     Some(ClusterProblem { since, ..ClusterProblem::new(ProblemKind::NoQuorum, id, cause, next_step) })
+}
+
+/// Returns another coordinator that has had contact with a majority lately, and clearly later than this one.
+fn coordinator_with_quorum(inputs: &ProblemInputs<'_>) -> Option<CoordinatorId> {
+    let own_age = inputs.group.quorum_age.unwrap_or(inputs.now);
+    let is_later = |age: Duration| age < WITNESS_TIMEOUT && age + SAME_LOSS < own_age;
+
+    let witness = inputs.healths().find(|(_, health)| health.quorum_age.is_some_and(is_later));
+    witness.map(|(id, _)| id)
 }
 
 fn even_voters(group: &GroupContact) -> Option<ClusterProblem> {
@@ -123,11 +145,31 @@ fn silent_coordinators(inputs: &ProblemInputs<'_>) -> impl Iterator<Item = Clust
     let silent = inputs.coordinators.iter().filter(|(_, health)| health.is_none());
     silent.filter_map(|(id, _)| {
         let address = &inputs.state.coordinators().get(id)?.grpc;
+        if let Some(problem) = broken_link(inputs, *id, address) {
+            return Some(problem);
+        }
+
         let cause = format!("{id} at {address} does not answer");
         let next_step =
             format!("start it, or run `helixflow coordinator remove {}` if it is gone for good", id.0);
         Some(ClusterProblem::new(ProblemKind::CoordinatorDown, id, cause, next_step))
     })
+}
+
+/// Returns the broken link to a silent coordinator, if that has answered another one since it fell silent here.
+fn broken_link(inputs: &ProblemInputs<'_>, silent: CoordinatorId, address: &str) -> Option<ClusterProblem> {
+    let silent_for = inputs.group.silent_for.get(&silent)?;
+    let has_heard =
+        |health: &CoordinatorHealth| health.answer_ages.get(&silent).is_some_and(|age| age < silent_for);
+    let (witness, _) = inputs.healths().find(|(_, health)| has_heard(health))?;
+
+    let id = inputs.group.id;
+    let cause = format!("{id} cannot reach {silent} at {address}, although {witness} can");
+    let next_step = "check the network and the firewall between the two machines";
+
+    // Both ends name the link alike, so that a change of leader does not begin another problem.
+    let subject = format!("{} and {}", id.min(silent), id.max(silent));
+    Some(ClusterProblem::new(ProblemKind::LinkBroken, subject, cause, next_step))
 }
 
 fn low_disk(id: CoordinatorId, health: &CoordinatorHealth) -> Option<ClusterProblem> {

@@ -53,6 +53,8 @@ pub struct GroupContact {
     pub voters: BTreeSet<CoordinatorId>,
     /// How long ago it last knew of a quorum; `None` if it has known of none since it started.
     pub quorum_age: Option<Duration>,
+    /// The coordinators that do not answer its polls, each with the time since the first such poll has ended.
+    pub silent_for: BTreeMap<CoordinatorId, Duration>,
     /// Why it has refused a message that was meant for another coordinator or disk.
     pub misdirected_message: Option<String>,
     /// Better timings, if the configured ones do not fit the network.
@@ -86,6 +88,10 @@ pub struct CoordinatorHealth {
     pub has_only_local_backups: bool,
     /// Why the last of those has failed.
     pub local_backup_error: Option<String>,
+    /// How long ago it is known to have had contact with a majority. Only other coordinators' health has this.
+    pub quorum_age: Option<Duration>,
+    /// How long ago it is known to have had an answer from each other coordinator. Only other coordinators' health has this.
+    pub answer_ages: BTreeMap<CoordinatorId, Duration>,
 }
 
 /// Two processes that claim to be one node.

@@ -98,8 +98,8 @@ pub enum ProblemKind {
     /// A node reports, but no coordinator can connect to its address. Next step: correct `grpc.advertise` in its configuration, and open
     /// its port in the firewall.
     NodeUnreachable,
-    /// A coordinator and a node cannot talk to each other, although another coordinator reaches both. Reports and requests take the detour
-    /// through that one. Next step: check the cable, the routes and the firewall between the two machines.
+    /// A coordinator cannot talk to a node or to another coordinator, although a third one reaches both. A node's reports and requests take
+    /// the detour through that one. Next step: check the cable, the routes and the firewall between the two machines.
     LinkBroken,
     /// Two machines claim to be the same node, as after cloning a disk. Next step: stop the clone, delete its `data_dir` and its
     /// configuration, and join it with a new token.
@@ -111,8 +111,9 @@ pub enum ProblemKind {
     /// report. This is notified after 15 minutes. Next step: compare the budget with `helixflow power list`.
     PowerBudgetNotMet,
     /// Critical. A coordinator has no contact with a majority of the voters. Ready replicas keep serving, but nothing is placed, replaced
-    /// or changed. Each such coordinator sends this notification itself. Next step: start the missing coordinators, and check the
-    /// network between them. Use `helixflow coordinator recover` only if they are lost for good.
+    /// or changed. Each such coordinator sends this notification itself. It is only a warning if the others still have a majority, as when
+    /// one link to the leader is broken. Next step: start the missing coordinators, and check the network between them. Use
+    /// `helixflow coordinator recover` only if they are lost for good.
     NoQuorum,
     /// A coordinator does not answer the others, so the cluster tolerates one fault less. This is notified after 15 minutes, which
     /// leaves time for a reboot. Next step: start it. If it is gone for good, run `helixflow coordinator remove ID`, and add another.

@@ -21,7 +21,7 @@ use strum::VariantArray;
 use crate::capacity::{GPU_TOKENS, PREFILL_RATE, quarter_of};
 use crate::deploy::{autoscaled, settings};
 use crate::serving_fleet::{Engine, Fleet};
-use crate::support::{apply, model, set_health};
+use crate::support::{apply, model, register, set_health};
 
 const START: Duration = Duration::from_mins(4);
 const WEBHOOK: &str = "chat";
@@ -606,6 +606,61 @@ fn a_broken_link_is_named_by_both_its_ends() {
     let mut watched = Watched::serving(1, settings("1", 1, 1));
     watched.health.relayed_nodes.insert(NodeId(1));
     watched.assert_listed("warning LinkBroken: the link between coordinator-1 and node-1 at ");
+}
+
+/// Returns what coordinator 1 lists while coordinator 2 has been silent for 20 s, and coordinator 3 has this health.
+fn listed_with_witness(own_quorum_age_s: u64, witness: CoordinatorHealth) -> String {
+    let mut watched = Watched::serving(1, settings("1", 1, 1));
+    for id in 1..=3 {
+        register(&mut watched.fleet.state, id, "eu");
+    }
+
+    let mut inputs = watched.inputs();
+    inputs.group.voters = [1, 2, 3].map(CoordinatorId).into();
+    inputs.group.quorum_age = Some(Duration::from_secs(own_quorum_age_s));
+    inputs.group.silent_for.insert(CoordinatorId(2), Duration::from_secs(20));
+    inputs.coordinators.insert(CoordinatorId(2), None);
+    inputs.coordinators.insert(CoordinatorId(3), Some(witness));
+
+    let problems = watched.monitor.problems(&inputs);
+    let lines = problems.iter().map(|problem| format!("{} {}: {problem}", problem.severity, problem.name));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+fn with_quorum_age(seconds: u64) -> CoordinatorHealth {
+    CoordinatorHealth { quorum_age: Some(Duration::from_secs(seconds)), ..CoordinatorHealth::default() }
+}
+
+#[test]
+fn a_coordinator_that_only_misses_the_leader_advises_no_recovery() {
+    let listed = listed_with_witness(30, with_quorum_age(1));
+
+    assert!(listed.contains("warning NoQuorum: coordinator-1"), "{listed}");
+    assert!(listed.contains("but coordinator-3 has"), "{listed}");
+    assert!(!listed.contains("coordinator recover"), "{listed}");
+}
+
+#[test]
+fn a_majority_that_the_others_have_lost_too_is_critical() {
+    for (own_age_s, other_age_s, case) in [(6, 5, "at the same time"), (600, 20, "later")] {
+        let listed = listed_with_witness(own_age_s, with_quorum_age(other_age_s));
+        assert!(listed.contains("critical NoQuorum: coordinator-1"), "{case}: {listed}");
+    }
+}
+
+#[test]
+fn a_silent_coordinator_is_down_unless_another_has_heard_it_since() {
+    let heard_ago = |seconds| CoordinatorHealth {
+        answer_ages: [(CoordinatorId(2), Duration::from_secs(seconds))].into(),
+        ..CoordinatorHealth::default()
+    };
+
+    let listed = listed_with_witness(0, heard_ago(5));
+    assert!(listed.contains("LinkBroken: coordinator-1 cannot reach coordinator-2"), "{listed}");
+    assert!(!listed.contains("CoordinatorDown"), "{listed}");
+
+    let listed = listed_with_witness(0, heard_ago(25));
+    assert!(listed.contains("CoordinatorDown: coordinator-2"), "{listed}");
 }
 
 #[test]

@@ -1,0 +1,1 @@
+"""One month of a team's life, on one cluster: see `__main__.py`."""
