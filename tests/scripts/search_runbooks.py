@@ -9,6 +9,7 @@ import re
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -16,14 +17,15 @@ from typing import Any
 from urllib.parse import urljoin, urlsplit
 
 from playwright.sync_api import Page, sync_playwright
+from playwright.sync_api import TimeoutError as PlaywrightTimeoutError
 
 from month.promises import RUNBOOKS, anchor_of, runbooks
 from use_page import start
 
 # The results that a reader looks at.
 FIRST_RESULTS = 3
-# The search shows no sign of having ended.
-SEARCH_MILLISECONDS = 1500
+# A search without a result shows no sign of having ended, so it takes this long.
+SEARCH_MILLISECONDS = 20_000
 NOTIFICATION = re.compile(r"^(?:WARNING|CRITICAL): (\w+) for .*\n(.*)\nNext step: (.*)$", re.MULTILINE)
 # Returns the targets of the links between a heading and the next one.
 LINKS_OF_SECTION = """(id) => {
@@ -60,10 +62,12 @@ def first_results(page: Page, site: str, query: str) -> list[str]:
     page.goto(site)
     page.locator(".md-search__button").click()
     page.get_by_role("combobox").fill(query)
-    page.wait_for_timeout(SEARCH_MILLISECONDS)
 
-    results = page.locator("ol li a[href*='?h=']").all()[:FIRST_RESULTS]
-    return [urljoin(site, result.get_attribute("href")) for result in results]
+    results = page.locator("ol li a[href*='?h=']")
+    with suppress(PlaywrightTimeoutError):
+        results.first.wait_for(timeout=SEARCH_MILLISECONDS)
+
+    return [urljoin(site, result.get_attribute("href")) for result in results.all()[:FIRST_RESULTS]]
 
 
 def is_runbook(url: str, title: str) -> bool:
