@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 from month import engines, office
@@ -24,6 +25,7 @@ MACHINES = 3
 PICTURED_AGENTS = 20
 # These problems outlast their cause by design: one for an hour, and the other for a quarter of an hour.
 LASTING_PROBLEMS = {"EngineCrashed", "ModelNearCapacity"}
+LATE_PROBLEM_SECONDS = 15 * 60
 # A problem that keeps returning is resolved only after 15 delays.
 RESOLUTION_SECONDS = 20 * NOTIFICATION_DELAY_SECONDS
 HEADER = f"{'':7}{'event':30}{'starts':>7}{'requests':>9}{'retried':>8}{'failed':>7}{'wrong':>6}{'wait':>8}  notified"
@@ -141,10 +143,12 @@ def live_through(team: Team, events: list[Event], generator: random.Random) -> i
     counted_starts = MACHINES
     counted_requests = 0
     counted_notifications = 0
+    late_problem_deadlines: dict[str, float] = {}
 
     for event in events:
         team.shell.transcript.add(f"## {event.title}")
         day = Day(team, generator, counted_notifications)
+        late_problems = {name for name, deadline in late_problem_deadlines.items() if time.monotonic() < deadline}
 
         begin_day(team)
         team.shell.history.clear()
@@ -157,7 +161,12 @@ def live_through(team: Team, events: list[Event], generator: random.Random) -> i
         counted_requests += costs.requests
         counted_notifications = len(team.chat.notifications)
 
-        broken = broken_promises(promises[event.title], costs, event.spoils_answers)
+        if event.late_problem:
+            late_problem_deadlines[event.late_problem] = time.monotonic() + LATE_PROBLEM_SECONDS
+
+        promise = promises[event.title]
+        promise = replace(promise, sometimes_notified=promise.sometimes_notified | late_problems)
+        broken = broken_promises(promise, costs, event.spoils_answers)
         misses += len(broken)
         note_errors(team, requests)
         print_row(event.title, costs, broken)

@@ -163,6 +163,7 @@ def gpu_fails(day: Day) -> None:
 
     day.run(f"helixflow node drain --force {machine.node}")
     day.run(f"ssh {machine.name} systemctl reboot")
+    day.run(f"while ssh -o ConnectTimeout=5 {machine.name} true; do sleep 1; done")
     day.run(f"helixflow node uncordon --wait {machine.node}")
     machine.wait_for_boot(boots + 1)
 
@@ -231,6 +232,8 @@ class Event:
     happen: Callable[[Day], None]
     needs_stand_ins: bool = False
     spoils_answers: bool = False
+    # A problem that judges the last quarter of an hour. Days are shorter here, so it can come on one of the next.
+    late_problem: str | None = None
 
 
 EVENTS = (
@@ -247,7 +250,7 @@ EVENTS = (
     Event("A request crashes engines", request_crashes_engines, needs_stand_ins=True),
     Event("A GPU reports a harmless Xid", harmless_xid, needs_stand_ins=True),
     Event("A GPU fails", gpu_fails, needs_stand_ins=True),
-    Event("The rush hour", rush_hour, needs_stand_ins=True),
+    Event("The rush hour", rush_hour, needs_stand_ins=True, late_problem="ModelNearCapacity"),
     Event("A person leaves", person_leaves),
     Event("Restore a backup", backup_is_restored),
 )

@@ -20,6 +20,7 @@ REBOOT_SECONDS = 35
 # `ssh` finds the first process of each machine here.
 PID_FILES = Path("/run/machines")
 SSH = f"""
+[ "$1" = -o ] && shift 2
 pid=$(cat {PID_FILES}/$1) || exit 255
 shift
 exec nsenter --target "$pid" --all \\

@@ -32,8 +32,12 @@ fn a_node_of_a_full_fleet_is_drained_and_removed() -> Result<()> {
     assert_eq!(node(&cluster, kept)["replicas"][0]["phase"], "ready");
     cluster.hold_restarts(true)?;
     cluster.kill("node-2")?;
+    let awaited = cluster.run(&["node", "uncordon", "--wait", "--timeout=6", &name]);
     let removed = cluster.run(&["node", "remove", &name]);
     cluster.hold_restarts(false)?;
+
+    // Only a drained node may be off without a notification, so the drain lasts until the node is back.
+    check_refusal(&awaited?, 1, &["--timeout has passed", "nothing was changed"])?;
     stdout_of(removed?)?;
     check_refusal(&cluster.run(&["node", "remove", &name])?, 1, &["there is no node-"])?;
     let events = cluster.json(&["events", &name, "--json"])?;

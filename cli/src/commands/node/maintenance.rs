@@ -1,16 +1,18 @@
 //! `helixflow node cordon`, `drain` and `uncordon`: take nodes out of service for maintenance, and back.
 
+use std::cell::Cell;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use helixflow_client::Client;
 use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{
     Duty, NodeStatus, PlacedReplica, PlanResponse, SetSchedulingRequest, StatusResponse,
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::return_to_service::wait_until_serving;
+use super::return_to_service::{wait_until_present, wait_until_serving};
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::interrupt::Interrupt;
@@ -49,14 +51,8 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
     }
 
     let status = connection.wait(connection.client.confirmed_status())?;
-    let find = |id: &u64| {
-        let node = status.nodes.iter().find(|node| node.node == *id);
-        node.with_context(|| {
-            format!("there is no node-{id}, and nothing was changed: `helixflow status` lists the nodes")
-        })
-    };
 
-    for node in args.nodes.iter().map(find).collect::<anyhow::Result<Vec<_>>>()? {
+    for node in find_nodes(&status, &args.nodes)? {
         if force {
             connection.wait(connection.client.force_drain(node.node))?;
         } else {
@@ -84,23 +80,54 @@ pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// Uncordons nodes, and waits until they serve again.
+fn find_nodes<'a>(status: &'a StatusResponse, nodes: &[u64]) -> anyhow::Result<Vec<&'a NodeStatus>> {
+    let find = |id: &u64| {
+        let node = status.nodes.iter().find(|node| node.node == *id);
+        node.with_context(|| {
+            format!("there is no node-{id}, and nothing was changed: `helixflow status` lists the nodes")
+        })
+    };
+
+    nodes.iter().map(find).collect()
+}
+
+/// Waits until nodes are back, uncordons them, and waits until they serve again.
 pub(super) fn uncordon_and_wait(args: &Args) -> anyhow::Result<ExitCode> {
-    run(args, Duty::Full, false)?;
     let connection = args.target.open()?;
+    let is_uncordoned = Cell::new(false);
+    let state_left = || if is_uncordoned.get() { "the nodes stay uncordoned" } else { "nothing was changed" };
 
     connection.wait(async {
         let mut interrupt = Interrupt::listen()?;
-        let serving = timeout(args.target.timeout().unwrap_or(Duration::MAX), wait_until_serving(&connection.client, &args.nodes));
+        let limit = args.target.timeout().unwrap_or(Duration::MAX);
+        let serving = timeout(limit, bring_back(&connection.client, &args.nodes, &is_uncordoned));
 
         tokio::select! {
-            result = serving => result.context("--timeout has passed; the nodes stay uncordoned")?.map(|()| ExitCode::SUCCESS),
+            result = serving => match result {
+                Ok(result) => result.map(|()| ExitCode::SUCCESS),
+                Err(_) => bail!("--timeout has passed; {}", state_left()),
+            },
             () = interrupt.requested() => {
-                terminal::message("interrupted; the nodes stay uncordoned");
+                terminal::message(format_args!("interrupted; {}", state_left()));
                 Ok(ExitCode::from(INTERRUPTED))
             }
         }
     })
+}
+
+async fn bring_back(client: &Client, nodes: &[u64], is_uncordoned: &Cell<bool>) -> anyhow::Result<()> {
+    find_nodes(&client.confirmed_status().await?, nodes)?;
+
+    // Only a drained node may be off without a notification, so the drain lasts until the machine is back.
+    let status = wait_until_present(client, nodes).await?;
+
+    is_uncordoned.set(true);
+    for node in find_nodes(&status, nodes)? {
+        client.set_scheduling(node.node, Duty::Full).await?;
+        terminal::line(format_args!("node-{} {}", node.node, outcome(node, Duty::Full)))?;
+    }
+
+    wait_until_serving(client, nodes).await
 }
 
 /// Describes the effect of a cordon or an uncordon on a node as it was before.

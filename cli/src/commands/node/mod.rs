@@ -50,7 +50,7 @@ pub(crate) enum Command {
     Uncordon {
         #[command(flatten)]
         args: maintenance::Args,
-        /// Wait until the nodes are live, and the replicas that they get are ready
+        /// Uncordon the nodes once they are live, and wait until the replicas that they get are ready
         #[arg(long, conflicts_with = "dry_run")]
         wait: bool,
     },

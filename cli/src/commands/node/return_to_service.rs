@@ -19,6 +19,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(1800);
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node reports every second. One whose machine is going down still counts as live for a lease, with its last report.
 const MAX_REPORT_AGE_MS: u64 = 3000;
+/// How long a node must go on reporting to count as back, since the last report before its reboot looks recent at first.
+const PRESENCE: Duration = Duration::from_millis(MAX_REPORT_AGE_MS + 1000);
 const PROGRESS: &str = "{prefix} {msg:24} [{bar:30}] {pos}/{len}";
 
 /// The state of nodes on their way back.
@@ -30,6 +32,33 @@ enum Return {
     Failing(String),
     /// This many of the replicas on the nodes are ready.
     Starting { ready: u64, placed: u64 },
+}
+
+/// Waits until the nodes report steadily, and returns the status that shows it.
+pub(super) async fn wait_until_present(client: &Client, nodes: &[u64]) -> anyhow::Result<StatusResponse> {
+    let mut progress = Progress::new(&names(nodes), PROGRESS);
+    let began = Instant::now();
+    let mut last_absent = began;
+
+    loop {
+        let absence = match client.confirmed_status().await {
+            Ok(status) => match first_absence(&status, nodes)? {
+                None if last_absent.elapsed() > PRESENCE => return Ok(status),
+                absence => absence,
+            },
+            Err(error) => Some(format!("the cluster does not answer: {error}")),
+        };
+
+        if let Some(reason) = absence {
+            if began.elapsed() > RETURN_TIMEOUT {
+                bail!("{reason}, and nothing was changed: check the machine");
+            }
+            last_absent = Instant::now();
+        }
+
+        progress.show("waiting for the node", 0, 1);
+        sleep(POLL).await;
+    }
 }
 
 /// Waits until the nodes are live, no further replica is about to be placed, and all replicas on them are ready.
@@ -83,7 +112,8 @@ fn is_placing(plan: &PlanResponse) -> bool {
     !plan.moves.is_empty() || plan.blocked.iter().any(|blocked| blocked.is_temporary)
 }
 
-fn judge(status: &StatusResponse, plan: &PlanResponse, nodes: &[u64]) -> anyhow::Result<Return> {
+/// Returns the reason why one of the nodes does not count as present.
+fn first_absence(status: &StatusResponse, nodes: &[u64]) -> anyhow::Result<Option<String>> {
     for id in nodes {
         let node = status
             .nodes
@@ -92,13 +122,24 @@ fn judge(status: &StatusResponse, plan: &PlanResponse, nodes: &[u64]) -> anyhow:
             .with_context(|| format!("node-{id} was removed meanwhile"))?;
 
         if node.health != "live" {
-            return Ok(Return::Absent(format!("node-{id} is {}", node.health)));
+            return Ok(Some(format!("node-{id} is {}", node.health)));
         }
         if node.report_age_ms.is_some_and(|age_ms| age_ms > MAX_REPORT_AGE_MS) {
-            return Ok(Return::Absent(format!("node-{id} has stopped reporting")));
+            return Ok(Some(format!("node-{id} has stopped reporting")));
         }
+    }
+
+    Ok(None)
+}
+
+fn judge(status: &StatusResponse, plan: &PlanResponse, nodes: &[u64]) -> anyhow::Result<Return> {
+    if let Some(reason) = first_absence(status, nodes)? {
+        return Ok(Return::Absent(reason));
+    }
+
+    for node in status.nodes.iter().filter(|node| nodes.contains(&node.node)) {
         if let Some(problem) = problem_of(node) {
-            return Ok(Return::Failing(format!("node-{id} {problem}")));
+            return Ok(Return::Failing(format!("node-{} {problem}", node.node)));
         }
     }
 
