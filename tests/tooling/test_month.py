@@ -51,3 +51,14 @@ def test_the_promised_costs_pass() -> None:
 )
 def test_a_broken_promise_is_named(change: dict[str, Any], finding: str) -> None:
     assert broken_promises(PROMISES["A GPU fails"], replace(KEPT, **change), spoils_answers=False) == [finding]
+
+
+def test_earlier_events_excuse_only_their_own_problems() -> None:
+    promise = PROMISES["A GPU fails"].after_earlier_events({"GpuFailed", "NoQuorum"}, {"ModelNearCapacity"})
+
+    def findings(*notified: str) -> list[str]:
+        return broken_promises(promise, replace(KEPT, notified=frozenset(notified)), spoils_answers=False)
+
+    assert findings() == []
+    assert findings("GpuFailed", "ModelNearCapacity") == []
+    assert findings("NoQuorum") == ["NoQuorum was a false alarm"]

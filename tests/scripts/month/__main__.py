@@ -10,7 +10,6 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from dataclasses import replace
 from pathlib import Path
 
 from month import engines, office
@@ -152,7 +151,11 @@ def live_through(team: Team, events: list[Event], generator: random.Random) -> i
 
         begin_day(team)
         team.shell.history.clear()
+        open_before = team.chat.open_problems()
         event.happen(day)
+
+        # A problem that keeps returning stays open in the chat, and is not announced again.
+        still_open = open_before & team.chat.open_problems()
         end_day(team)
 
         requests = team.requests[counted_requests:]
@@ -164,8 +167,7 @@ def live_through(team: Team, events: list[Event], generator: random.Random) -> i
         if event.late_problem:
             late_problem_deadlines[event.late_problem] = time.monotonic() + LATE_PROBLEM_SECONDS
 
-        promise = promises[event.title]
-        promise = replace(promise, sometimes_notified=promise.sometimes_notified | late_problems)
+        promise = promises[event.title].after_earlier_events(still_open, late_problems)
         broken = broken_promises(promise, costs, event.spoils_answers)
         misses += len(broken)
         note_errors(team, requests)

@@ -20,6 +20,7 @@ OUTAGE_SECONDS = 40
 RUSH_AGENTS = 70
 RUSH_SECONDS = 45
 NOTIFICATION_SECONDS = 120
+CRASHING_AGENT = "second-agent-of-ann"
 HARMLESS_XID = 63
 FALLEN_OFF_THE_BUS_XID = 79
 
@@ -140,9 +141,13 @@ def replica_writes_garbage(day: Day) -> None:
 
 
 def request_crashes_engines(day: Day) -> None:
-    agent = day.team.new_agent("ann", day.team.keys["ann"])
+    agent = day.team.new_agent(CRASHING_AGENT, day.team.keys["ann"])
     task, text = agent.new_task(day.team.engines.workload.first_bytes)
     agent.take_turn([{"role": "user", "content": f"{script.POISON}\n{text}"}], task)
+
+    request = next(request for request in day.team.requests if request.person == CRASHING_AGENT)
+    if not request.errors or "REQUEST_CRASHES_ENGINE" not in request.errors[-1]:
+        raise AssertionError(f"the person is not told why the request fails: {request.errors}")
 
     day.wait_for_notification("EngineCrashed")
     day.run("helixflow model blocks")
@@ -208,6 +213,8 @@ def backup_is_restored(day: Day) -> None:
         team.kill(machine, "coordinator")
         team.inflict(machine, "systemctl stop helixflow-coordinator")
         team.inflict(machine, "rm -r /var/lib/helixflow/coordinator /etc/helixflow/coordinator.toml")
+
+    team.chat.forget_problems()
 
     first, *others = team.machines
     shutil.copy(team.shell.home / "yesterday.backup", first.file("/var/lib/root"))

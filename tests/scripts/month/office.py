@@ -114,6 +114,8 @@ class Chat:
     def __init__(self, transcript: Transcript) -> None:
         self.notifications: list[Notification] = []
         notifications = self.notifications
+        # The number of notifications that came from coordinators whose data is lost.
+        self.forgotten = 0
 
         class Hook(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
@@ -136,7 +138,11 @@ class Chat:
         server = ThreadingHTTPServer((ADDRESS, CHAT_PORT), Hook)
         threading.Thread(target=server.serve_forever, daemon=True).start()
 
+    def forget_problems(self) -> None:
+        """A restored cluster cannot announce the end of a problem that it knows nothing of."""
+        self.forgotten = len(self.notifications)
+
     def open_problems(self) -> set[str]:
         """Returns the names of the problems whose last message does not say that they have ended."""
-        latest = {(told.name, told.subject): told for told in self.notifications}
+        latest = {(told.name, told.subject): told for told in self.notifications[self.forgotten :]}
         return {told.name for told in latest.values() if not told.is_resolved}

@@ -1,7 +1,7 @@
 """The costs that the manual promises for each event, and their comparison with what has happened."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 RUNBOOKS = Path(__file__).resolve().parents[3] / "docs/operate/runbooks.md"
@@ -21,6 +21,14 @@ class Promise:
     critical: frozenset[str]
     # The commands that the event's runbook shows, with `N` in place of each machine's number.
     commands: frozenset[str]
+
+    def after_earlier_events(self, still_open: set[str], late: set[str]) -> "Promise":
+        """Returns the promise for a day on which the chat already shows some problems, and others may come late."""
+        return replace(
+            self,
+            always_notified=self.always_notified - still_open,
+            sometimes_notified=self.sometimes_notified | (self.always_notified & still_open) | late,
+        )
 
 
 @dataclass(frozen=True)

@@ -192,12 +192,21 @@ impl Retries<'_> {
         Some(blocks)
     }
 
-    /// During a rollout, the fault may be that of one version.
+    /// Returns a version that does not refuse the request. During a rollout, the fault may be that of one version.
     fn other_version(&self, blocks: &Blocks) -> Option<String> {
+        if self.target.version.is_some() {
+            return None;
+        }
+
         let snapshot = self.dispatch.current.load();
-        let mut versions =
-            snapshot.state.versions(&self.target.model).into_iter().map(|(key, _)| &key.version);
-        versions.find(|version| self.target.version.is_none() && !blocks.contains_key(*version)).cloned()
+        let deployed = snapshot.state.deployment(&self.target.model)?.version;
+
+        // The previous version stays for a rollback, but never answers. The deployed one may be scaled to zero, and wake up.
+        let versions = snapshot.state.versions(&self.target.model).into_iter();
+        let mut in_service = versions.filter(|(key, spec)| spec.replicas > 0 || key.version == deployed);
+
+        let (key, _) = in_service.find(|(key, _)| !blocks.contains_key(&key.version))?;
+        Some(key.version.clone())
     }
 
     fn refusal(&self, blocks: &Blocks) -> RequestError {

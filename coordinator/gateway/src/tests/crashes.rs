@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::{Env, ManualClock};
-use helixflow_model::{CoordinatorId, ShardPhase};
+use helixflow_model::{CoordinatorId, ModelSpec, ShardPhase};
 use helixflow_policy::attempts::{BLOCK_TIME_MS, MAX_FAILURES};
+use helixflow_policy::state::Command;
 use helixflow_proto::error::EngineFault;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::node::{Behavior, FakeNode};
-use super::{Member, TestGateway, code_and_reason, prompt, region, state};
+use super::{Member, TestGateway, code_and_reason, prompt, region, spec, state};
 
 const BLOCKED: &str = "REQUEST_CRASHES_ENGINE";
 
@@ -50,6 +51,17 @@ async fn a_block_covers_the_later_turns_of_its_conversation_and_nothing_else() {
     ] {
         assert_eq!(gateway.reason_of_chat(tenant, turns).await, expected, "{what}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_request_does_not_wait_for_a_version_that_is_only_kept_for_a_rollback() {
+    let gateway = TestGateway::start(vec![Behavior::CrashOnPoison; 3]).await;
+    let stopped = ModelSpec { version: "0".to_owned(), replicas: 0, ..spec() };
+    gateway.apply(Command::AddVersion { spec: stopped, settings: Some(Box::default()) });
+    sleep(Duration::from_secs(1)).await;
+
+    assert_eq!(gateway.reason_of_chat("acme", &["poison"]).await, BLOCKED);
+    assert_eq!(gateway.reason_of_chat("acme", &["poison", "API Error", "continue"]).await, BLOCKED);
 }
 
 #[tokio::test(start_paused = true)]
