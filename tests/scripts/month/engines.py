@@ -131,6 +131,9 @@ def real_vllm(python: Path, first_model: Path, next_model: Path) -> Engines:
     shutil.copytree(first_model, FIRST_MODEL)
     shutil.copytree(next_model, NEXT_MODEL)
 
+    # The engines have a user of their own.
+    subprocess.run(["chmod", "--recursive", "a+rX", MODELS], check=True)
+
     # With the default size of a step, a CPU would show no sign of life for a long time.
     for_cpu = "--dtype float32 --enforce-eager --max-num-batched-tokens 256 --kv-cache-memory-bytes 1000000000"
     write_program(
