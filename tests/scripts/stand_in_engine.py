@@ -23,8 +23,8 @@ line with a new time. With the file `speculative`, it refuses a logit bias.
 
 The leader's quick checks come at any moment, so they get an empty answer, and neither take an order nor leave a note.
 
-Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a conflict. The faults are `no-sleep` and
-`no-wake`.
+Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a conflict. The faults are `no-sleep`,
+`no-wake`, and `still-running`, with which it refuses to sleep once, as SGLang does just after a cancelled request.
 
 An adapter answers with the `answer` in its configuration, and fails to load without one. As in vLLM's prefix cache, a
 name and a path keep their first weights. Each loaded adapter has a file `lora-PID-NAME`. The fault `no-adapter` fails
@@ -312,6 +312,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(404, {})
         if has_fault("no-sleep" if self.path == SLEEP else "no-wake"):
             return self.answer(500, {"error": "CUDA out of memory"})
+        if self.path == SLEEP and has_fault("still-running"):
+            return self.answer(400, {"error": {"message": "requests are still running or queued"}})
         if self.path == SLEEP:
             asleep.set()
             for cache, _ in ranks:

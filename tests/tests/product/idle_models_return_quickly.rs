@@ -79,6 +79,21 @@ pub(crate) fn put_to_sleep(cluster: &TestCluster, model: &str) -> Result<()> {
 }
 
 #[test]
+fn an_engine_that_still_computes_a_cancelled_request_sleeps_once_that_has_ended() -> Result<()> {
+    let fleet = start()?;
+    let fault = fleet.folder().join("still-running");
+    fs::write(&fault, "")?;
+
+    deploy(&fleet, "m", json!({ "engine": "sglang", "gpus": 2, "sleep": true }))?;
+    wait_for_sleepers(&fleet.cluster, 1)?;
+    assert!(!fault.exists(), "the engine has not refused");
+
+    assert_eq!(ask(&fleet, "m", &json!("a"))?, "m");
+    assert_eq!(fleet.notes("engine-").len(), 1);
+    Ok(())
+}
+
+#[test]
 fn two_models_take_turns_on_the_gpus_without_a_start_and_a_failed_wake_becomes_one() -> Result<()> {
     let fleet = start()?;
     let text = json!("a");

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::{Env, ManualClock};
-use helixflow_model::{CoordinatorId, ModelSpec, ShardPhase};
+use helixflow_model::{Autoscaling, CoordinatorId, Epoch, ModelSpec, ShardPhase};
 use helixflow_policy::attempts::{BLOCK_TIME_MS, MAX_FAILURES};
-use helixflow_policy::state::Command;
+use helixflow_policy::state::{Command, DeploymentChange, TargetVersion};
 use helixflow_proto::error::EngineFault;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -62,6 +62,32 @@ async fn a_blocked_request_does_not_wait_for_a_version_that_is_only_kept_for_a_r
 
     assert_eq!(gateway.reason_of_chat("acme", &["poison"]).await, BLOCKED);
     assert_eq!(gateway.reason_of_chat("acme", &["poison", "API Error", "continue"]).await, BLOCKED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_request_wakes_a_deployed_version_that_is_scaled_to_zero() {
+    let gateway = TestGateway::start(vec![Behavior::CrashOnPoison; 3]).await;
+    assert_eq!(gateway.reason_of_chat("acme", &["poison"]).await, BLOCKED);
+
+    let model = spec().id;
+    let asleep = ModelSpec { version: "2".to_owned(), replicas: 0, ..spec() };
+    gateway.apply(Command::AddVersion { spec: asleep, settings: Some(Box::default()) });
+
+    let mut deployed = gateway.state.borrow().deployment(&model).expect("a model").spec;
+    deployed.autoscaling = Some(Autoscaling { max: 1, ..Default::default() });
+    let change = DeploymentChange {
+        options: Default::default(),
+        expected: Epoch(0),
+        spec: deployed,
+        version: TargetVersion::Known("2".to_owned()),
+    };
+    gateway.apply(Command::ApplyDeployments { changes: [(model, change)].into(), remove: [].into() });
+
+    // No replica of the old version is ready any more.
+    gateway.report(ShardPhase::Loading);
+    sleep(Duration::from_secs(1)).await;
+
+    assert_eq!(gateway.reason_of_chat("acme", &["poison"]).await, "MODEL_LOADING");
 }
 
 #[tokio::test(start_paused = true)]

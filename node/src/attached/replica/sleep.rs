@@ -3,11 +3,17 @@
 //! A sleeping vLLM accepts requests and never answers them, so the node sends it nothing but the call that wakes it. In a group,
 //! the head's engine passes both calls on to the others.
 
+use std::time::Duration;
+
 use helixflow_actors::ShardError;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::AttachedReplica;
 use super::member::{Member, in_group};
+use crate::attached::error::EngineError;
+
+/// The pause before an engine that has refused to sleep is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 impl AttachedReplica {
     /// Puts an engine to sleep that has drained.
@@ -40,11 +46,31 @@ impl AttachedReplica {
             ))
         };
 
+        let deadline = Instant::now() + limit;
         let call = async {
-            let outcome = timeout(limit, self.engine().client.command(route, &serde_json::json!({}))).await;
+            let outcome = timeout_at(deadline, self.command_when_idle(route, deadline)).await;
             outcome.map_err(late)?.map_err(ShardError::transient)
         };
         in_group(self.member.link().as_deref(), call).await
+    }
+
+    /// Sends a command, and repeats a refused one for sleep until the deadline.
+    ///
+    /// SGLang refuses to sleep while it computes a request, and takes seconds to notice that the node has cancelled one.
+    async fn command_when_idle(&self, route: &str, deadline: Instant) -> Result<(), EngineError> {
+        let is_for_sleep = route == self.sleep_routes[0];
+
+        loop {
+            let outcome = self.engine().client.command(route, &serde_json::json!({})).await;
+
+            let is_refused = matches!(outcome, Err(EngineError::Refused(_)));
+            let has_time = Instant::now() + RETRY_PAUSE < deadline;
+            if !(is_for_sleep && is_refused && has_time) {
+                return outcome;
+            }
+
+            sleep(RETRY_PAUSE).await;
+        }
     }
 }
 
