@@ -195,8 +195,9 @@ verify-answer-cache: ## Measure recall, memory and lookup time of the semantic c
 verify-idle: product-tools release ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
+# The tests of the firewall need root, and belong to `verify-engine-firewall`.
 ON_VLLM := vllm_embeds vllm_groups_give vllm_offloads vllm_pulls vllm_fits vllm_listens vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: \
-           vllm_separates_prefill::
+           vllm_separates_prefill:: --skip only_peers_reach_an_engine::
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: product-tools $(DEPLOYMENT)/installed $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group, prefill replicas, cache tiers and handovers with the real vLLM on the CPU, of which six gigabytes are installed
