@@ -1,10 +1,12 @@
 //! Tests of state machine determinism: all replicas of the state are equal for any log, whether they were restored from a
 //! snapshot or replayed from the log.
 
-use crate::support::{any_command, bootstrap, round_trip, with_current_epochs};
-use helixflow_model::{Sequence, SessionId, UnixMillis};
+use crate::support::{any_command, bootstrap, region, round_trip, with_current_epochs};
+use helixflow_model::{CoordinatorId, Sequence, SessionId, UnixMillis};
 use helixflow_policy::check::check;
-use helixflow_policy::state::{ClusterState, Command, Proposal, SESSION_TTL, WriteId};
+use helixflow_policy::state::{
+    ClusterState, Command, Coordinator, FEATURE_LEVEL, Proposal, SESSION_TTL, WriteId,
+};
 use proptest::prelude::*;
 
 /// Random logs, in `make test` and with `HELIXFLOW_FULL_COUNTS`.
@@ -69,26 +71,60 @@ proptest! {
     fn a_write_of_a_session_is_applied_once_however_often_it_is_proposed(
         log in any_log(), again in prop::collection::vec(0..4_usize, 60)
     ) {
-        let mut once = ClusterState::default();
-        let mut often = ClusterState::default();
-        let mut index = 0;
-        for (proposal, repeats) in log.into_iter().zip(again) {
-            index += STRIDE;
-            let outcome = once.apply(index, proposal.clone());
-            prop_assert_eq!(&often.apply(index, proposal.clone()), &outcome);
-
-            let tenants = often.tenants().clone();
-            let models = often.models().clone();
-            if proposal.write.is_none() {
-                continue;
-            }
-
-            for repeat in 1..=repeats as u64 {
-                let again = often.apply(index + repeat, proposal.clone());
-                prop_assert_eq!(&again, &outcome);
-            }
-
-            prop_assert_eq!((often.tenants(), often.models()), (&tenants, &models));
-        }
+        check_repetitions(log, again)?;
     }
+}
+
+/// The registration raises the feature level to one that sets the clock back, so the timestamp of its repetition has an effect.
+#[test]
+fn a_repetition_that_sets_the_clock_back_is_applied_once_too() -> Result<(), TestCaseError> {
+    let address = "host:1".to_owned();
+    let coordinator =
+        Coordinator { region: region("eu"), grpc: address.clone(), raft: address, level: FEATURE_LEVEL };
+    let register = Command::RegisterCoordinator { id: CoordinatorId(1), coordinator };
+    let write = WriteId { session: SessionId(2 * STRIDE), sequence: Sequence(1) };
+
+    let log = vec![
+        Proposal::from(bootstrap()),
+        Proposal { stamp: UnixMillis(500_000), write: None, command: Command::OpenSession },
+        Proposal { stamp: UnixMillis(300_000), write: Some(write), command: register },
+    ];
+
+    check_repetitions(log, vec![0, 0, 1])
+}
+
+/// Checks that a state whose writes are repeated so many times equals one that gets each write once.
+fn check_repetitions(log: Vec<Proposal>, again: Vec<usize>) -> Result<(), TestCaseError> {
+    let mut once = ClusterState::default();
+    let mut often = ClusterState::default();
+    let mut index = 0;
+
+    for (proposal, repeats) in log.into_iter().zip(again) {
+        index += STRIDE;
+        let outcome = once.apply(index, proposal.clone());
+        prop_assert_eq!(&often.apply(index, proposal.clone()), &outcome);
+
+        if proposal.write.is_none() {
+            continue;
+        }
+
+        for repeat in 1..=repeats as u64 {
+            let again = often.apply(index + repeat, proposal.clone());
+            prop_assert_eq!(&again, &outcome);
+
+            // Every entry's timestamp moves the clock, by which sessions expire. So both states must see it.
+            once.apply(index + repeat, only_timestamp(proposal.stamp));
+        }
+
+        prop_assert_eq!(&often, &once);
+    }
+
+    Ok(())
+}
+
+/// Returns an entry that is refused, since its session was never opened.
+fn only_timestamp(stamp: UnixMillis) -> Proposal {
+    let write = WriteId { session: SessionId(u64::MAX), sequence: Sequence(1) };
+
+    Proposal { stamp, write: Some(write), command: Command::OpenSession }
 }
