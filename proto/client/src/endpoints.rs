@@ -11,6 +11,7 @@ use tonic::{Request, Status};
 
 use crate::coordinators::Coordinators;
 use crate::error::{ClientError, InvalidKey};
+use crate::probe::probe;
 use crate::retry::{CallKind, NextStep, is_outcome_unknown, next_step};
 
 /// Options for all calls of a client.
@@ -96,33 +97,18 @@ impl Client {
         let mut attempts = 0;
         loop {
             let (address, channel, count) = self.coordinators.preferred(kind);
-            let mut request = Request::new(message.clone());
-            attach(context, request.metadata_mut());
-
-            if let Ok(key) = context.request_id.as_str().parse() {
-                request.metadata_mut().insert(IDEMPOTENCY_KEY, key);
-            }
-
-            if count > 1 {
-                request.metadata_mut().insert(RESUMES, MetadataValue::from_static("true"));
-            }
-
-            if let Some(is_allowed) = self.any_numerics {
-                let value = MetadataValue::from_static(if is_allowed { "true" } else { "false" });
-                request.metadata_mut().insert(ANY_NUMERICS, value);
-            }
-
-            if let Some(authorization) = &self.authorization {
-                request.metadata_mut().insert("authorization", authorization.clone());
-            }
-
             attempts += 1;
-            let status = match call(channel, request).await {
-                Ok(response) => return Ok((response.into_inner(), address)),
-                Err(status) => status,
+
+            let probed = if kind.is_idempotent() { Ok(()) } else { probe(channel.clone(), context).await };
+            let (status, failed_kind) = match probed {
+                Err(status) => (status, CallKind::ReadOnly),
+                Ok(()) => match call(channel, self.request(context, message.clone(), count)).await {
+                    Ok(response) => return Ok((response.into_inner(), address)),
+                    Err(status) => (status, kind),
+                },
             };
 
-            let NextStep::Retry(wait) = next_step(&status, kind, attempts, count as u32) else {
+            let NextStep::Retry(wait) = next_step(&status, failed_kind, attempts, count as u32) else {
                 // A caller who repeats the write would get the same answer here again and again.
                 if is_outcome_unknown(&status) {
                     self.leave(&address);
@@ -139,6 +125,31 @@ impl Client {
                 self.coordinators.look_up().await;
             }
         }
+    }
+
+    /// Returns the request of one attempt, with its metadata.
+    fn request<T>(&self, context: &CallContext, message: T, coordinators: usize) -> Request<T> {
+        let mut request = Request::new(message);
+        attach(context, request.metadata_mut());
+
+        if let Ok(key) = context.request_id.as_str().parse() {
+            request.metadata_mut().insert(IDEMPOTENCY_KEY, key);
+        }
+
+        if coordinators > 1 {
+            request.metadata_mut().insert(RESUMES, MetadataValue::from_static("true"));
+        }
+
+        if let Some(is_allowed) = self.any_numerics {
+            let value = MetadataValue::from_static(if is_allowed { "true" } else { "false" });
+            request.metadata_mut().insert(ANY_NUMERICS, value);
+        }
+
+        if let Some(authorization) = &self.authorization {
+            request.metadata_mut().insert("authorization", authorization.clone());
+        }
+
+        request
     }
 
     /// Lets the next call begin at another coordinator than this one, which has been lost.
@@ -158,6 +169,7 @@ impl Client {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    use helixflow_env::net::grpc;
     use helixflow_proto::error::{Reason, status};
 
     use super::*;
@@ -192,17 +204,33 @@ mod tests {
     /// A removed coordinator that was restarted in a loop took each attempt to remove it, and ended before it could answer.
     #[tokio::test(start_paused = true)]
     async fn after_an_unknown_outcome_the_next_call_begins_at_another_coordinator() {
-        let addresses = ["a:1", "b:1", "c:1"].map(str::to_owned);
-        let client =
-            Client::new(&Env::simulated(1), &addresses, ClientOptions::default()).expect("addresses");
+        let env = Env::simulated(1);
+        let addresses = [start_server(&env).await, start_server(&env).await, start_server(&env).await];
+        let client = Client::new(&env, &addresses, ClientOptions::default()).expect("addresses");
+
         for (failure, next) in [
-            (status(Reason::Refused, "no"), "a:1"),
-            (status(Reason::OutcomeUnknown, "no answer"), "b:1"),
-            (Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::BrokenPipe))), "c:1"),
+            (status(Reason::Refused, "no"), 0),
+            (status(Reason::OutcomeUnknown, "no answer"), 1),
+            (Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::BrokenPipe))), 2),
         ] {
             let fail = async |_, _: Request<()>| Err::<tonic::Response<()>, _>(failure.clone());
             assert!(client.call((), CallKind::UnnumberedWrite, fail).await.is_err());
-            assert_eq!(client.coordinators.preferred(CallKind::ReadOnly).0, next, "after {failure}");
+            assert_eq!(
+                client.coordinators.preferred(CallKind::ReadOnly).0,
+                addresses[next],
+                "after {failure}"
+            );
         }
+    }
+
+    /// Starts a server that answers probes, and returns its address.
+    async fn start_server(env: &Env) -> String {
+        let listener = env.network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
+        let address = listener.local_addr().to_string();
+
+        let (_, health) = tonic_health::server::health_reporter();
+        tokio::spawn(grpc::server().add_service(health).serve_with_incoming(grpc::incoming(listener)));
+
+        address
     }
 }

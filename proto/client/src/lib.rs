@@ -23,6 +23,7 @@ mod identity;
 mod inference;
 mod members;
 mod operations;
+mod probe;
 mod records;
 mod retry;
 mod session;

@@ -6,7 +6,7 @@ use helixflow_model::Backoff;
 use helixflow_proto::error::Reason;
 use tonic::{Code, Status};
 
-use crate::transport::is_connection_error;
+use crate::transport::{is_connection_error, is_unprocessed};
 
 /// Rounds over all coordinators before a call fails: enough to outlast a leader election.
 const ROUNDS: u32 = 4;
@@ -42,7 +42,7 @@ pub(crate) enum CallKind {
 
 impl CallKind {
     /// Whether the call may be sent again after an unknown outcome.
-    const fn is_idempotent(self) -> bool {
+    pub(crate) const fn is_idempotent(self) -> bool {
         !matches!(self, Self::UnnumberedWrite | Self::LongWrite)
     }
 
@@ -60,7 +60,8 @@ pub(crate) fn is_outcome_unknown(status: &Status) -> bool {
 /// Decides what to do after a failed attempt. `attempts` is the number of attempts including this one, `endpoints` the number
 /// of coordinators.
 pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoints: u32) -> NextStep {
-    // Without a reason the status comes from the transport: nothing answers at this address.
+    // Without a reason the status comes from the transport: nothing answers at this address. A missed ping counts too, although a
+    // stalled coordinator may still apply the call: otherwise every stall of a second would fail a write.
     let is_unreachable = status.code() == Code::Unavailable && Reason::of(status).is_none();
     let is = |reason: Reason| Reason::of(status).as_deref() == Some(reason.as_str());
 
@@ -68,8 +69,8 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     let stays_so = is(Reason::NoQuorum) || is(Reason::WrongCoordinator);
     let may_work_elsewhere =
         stays_so || is(Reason::Draining) || (kind == CallKind::Continuation && is(Reason::QueueFull));
-    let may_repeat =
-        is_unreachable || may_work_elsewhere || (is_outcome_unknown(status) && kind.is_idempotent());
+    let had_no_effect = is_unreachable || is_unprocessed(status) || may_work_elsewhere;
+    let may_repeat = had_no_effect || (is_outcome_unknown(status) && kind.is_idempotent());
 
     let rounds = if stays_so && kind != CallKind::Continuation { 1 } else { ROUNDS };
     if !may_repeat || attempts >= rounds.saturating_mul(endpoints) {

@@ -21,6 +21,12 @@ use tonic::{Code, Request, Response, Status};
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 /// GOAWAY without an error: the server has processed no request.
 const GOAWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+/// GOAWAY without an error: the server has processed only the first request.
+const GOAWAY_AFTER_FIRST: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
+/// GOAWAY with which a graceful shutdown begins: the server may still process any request.
+const GOAWAY_SOON: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 127, 255, 255, 255, 0, 0, 0, 0];
+/// A HEADERS frame that ends the first request with `:status: 200` and `grpc-status: 12`, which is `UNIMPLEMENTED`.
+const FIRST_ANSWER: &[u8] = b"\0\0\x11\x01\x05\0\0\0\x01\x88\0\x0bgrpc-status\x0212";
 const PREFACE: usize = 24;
 const FRAME_HEADER: usize = 9;
 const HEADERS: u8 = 1;
@@ -41,6 +47,8 @@ enum Failure {
     CloseAfterRequest,
     /// Announces its shutdown.
     GoAway,
+    /// Answers the probe that precedes a write, reads the write, sends these frames, and closes the connection.
+    AfterProbe(&'static [u8]),
     /// Does not speak HTTP/2.
     WrongProtocol,
     /// Never answers.
@@ -59,8 +67,31 @@ async fn a_repeatable_call_is_answered_by_another_coordinator() -> anyhow::Resul
 }
 
 #[tokio::test]
+async fn a_write_that_no_coordinator_has_taken_is_sent_to_another_one() -> anyhow::Result<()> {
+    let failures = [
+        Failure::CloseAtOnce,
+        Failure::CloseAfterRequest,
+        Failure::GoAway,
+        Failure::AfterProbe(&GOAWAY_AFTER_FIRST),
+    ];
+
+    for failure in failures {
+        let healthy = start_healthy().await?;
+        let client = client(&[start_failing(failure).await?, healthy.clone()])?;
+
+        let error = client.remove_coordinator(1).await.err();
+        let Some(ClientError::Call { endpoint, .. }) = &error else { panic!("{failure:?}: {error:?}") };
+
+        assert_eq!(*endpoint, healthy, "{failure:?}: {error:?}");
+        assert!(is_from_server(error.as_ref()), "{failure:?}: {error:?}");
+    }
+
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_write_with_an_unknown_outcome_is_left_to_the_caller() -> anyhow::Result<()> {
-    for failure in [Failure::CloseAtOnce, Failure::CloseAfterRequest] {
+    for failure in [Failure::AfterProbe(&[]), Failure::AfterProbe(&GOAWAY_SOON)] {
         let error = client(&[start_failing(failure).await?, start_healthy().await?])?
             .remove_coordinator(1)
             .await
@@ -138,7 +169,7 @@ async fn start_stalled(stall: Duration) -> anyhow::Result<Client> {
     Ok(Client::new(&env, &[address], ClientOptions::default())?)
 }
 
-/// The stalled server has only the inference service, so it answers the other calls with `UNIMPLEMENTED`.
+/// The servers here have only the inference service, so they answer the other calls with `UNIMPLEMENTED`.
 fn is_from_server(error: Option<&ClientError>) -> bool {
     error.and_then(ClientError::status).is_some_and(|status| status.code() == Code::Unimplemented)
 }
@@ -170,9 +201,20 @@ async fn serve(mut connection: Connection, failure: Failure) -> std::io::Result<
     }
 
     connection.write_all(&SETTINGS).await?;
+    connection.read_exact(&mut [0; PREFACE]).await?;
     read_request(&mut connection).await?;
+
     match failure {
         Failure::GoAway => connection.write_all(&GOAWAY).await,
+        Failure::AfterProbe(frames) => {
+            connection.write_all(FIRST_ANSWER).await?;
+            read_request(&mut connection).await?;
+            connection.write_all(frames).await?;
+
+            // A socket that is closed with unread bytes resets its connection, and the frames could be lost.
+            connection.shutdown().await?;
+            read_all(&mut connection).await
+        }
         Failure::Silence => read_all(&mut connection).await,
         Failure::CloseAtOnce | Failure::CloseAfterRequest | Failure::WrongProtocol => Ok(()),
     }
@@ -180,7 +222,6 @@ async fn serve(mut connection: Connection, failure: Failure) -> std::io::Result<
 
 /// Reads frames until a request begins.
 async fn read_request(connection: &mut Connection) -> std::io::Result<()> {
-    connection.read_exact(&mut [0; PREFACE]).await?;
     loop {
         let mut header = [0; FRAME_HEADER];
         connection.read_exact(&mut header).await?;
