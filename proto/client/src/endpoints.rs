@@ -101,6 +101,7 @@ impl Client {
 
             let probed = if kind.is_idempotent() { Ok(()) } else { probe(channel.clone(), context).await };
             let (status, failed_kind) = match probed {
+                // Only the probe was sent, which may always be repeated.
                 Err(status) => (status, CallKind::ReadOnly),
                 Ok(()) => match call(channel, self.request(context, message.clone(), count)).await {
                     Ok(response) => return Ok((response.into_inner(), address)),

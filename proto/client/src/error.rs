@@ -1,11 +1,9 @@
 //! Errors of the client. Each message says what to do next.
 
-use std::error::Error;
-
 use helixflow_env::net::InvalidAddress;
 use tonic::{Code, Status};
 
-use crate::transport::{is_connection_error, is_protocol_error};
+use crate::transport::{causes, is_connection_error, is_protocol_error};
 
 /// An API key with characters that no key has.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -99,15 +97,7 @@ fn explain(status: &Status, endpoint: &str, attempts: u32) -> String {
 
 /// Whether one of the errors behind a status says this.
 fn has_source(status: &Status, text: &str) -> bool {
-    let mut error: Option<&dyn Error> = Some(status);
-    while let Some(current) = error {
-        if current.to_string().contains(text) {
-            return true;
-        }
-        error = current.source();
-    }
-
-    false
+    status.to_string().contains(text) || causes(status).any(|cause| cause.to_string().contains(text))
 }
 
 #[cfg(test)]

@@ -69,8 +69,8 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     let stays_so = is(Reason::NoQuorum) || is(Reason::WrongCoordinator);
     let may_work_elsewhere =
         stays_so || is(Reason::Draining) || (kind == CallKind::Continuation && is(Reason::QueueFull));
-    let had_no_effect = is_unreachable || is_unprocessed(status) || may_work_elsewhere;
-    let may_repeat = had_no_effect || (is_outcome_unknown(status) && kind.is_idempotent());
+    let may_always_repeat = is_unreachable || is_unprocessed(status) || may_work_elsewhere;
+    let may_repeat = may_always_repeat || (is_outcome_unknown(status) && kind.is_idempotent());
 
     let rounds = if stays_so && kind != CallKind::Continuation { 1 } else { ROUNDS };
     if !may_repeat || attempts >= rounds.saturating_mul(endpoints) {

@@ -38,6 +38,6 @@ pub(crate) fn is_protocol_error(status: &Status) -> bool {
 }
 
 /// Returns the errors behind a status, the outermost first.
-fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+pub(crate) fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(status.source(), |cause: &&(dyn Error + 'static)| (*cause).source())
 }
