@@ -1,6 +1,6 @@
 # The image of coordinators and nodes: the binary of `make dist` on top of a base image.
 #
-#   docker build --file cluster-configs/kubernetes/Dockerfile --tag REGISTRY/helixflow:0.1.6 target/dist
+#   docker build --file cluster-configs/kubernetes/Dockerfile --tag REGISTRY/helixflow:0.2.0 target/dist
 #
 # The base needs glibc, libgcc and the public certificate authorities, and pip only for version 1 of the default model. NVIDIA's runtime adds
 # the driver's libraries. For an attached engine or for AMD's ROCm, name their image with --build-arg BASE=IMAGE.

@@ -148,7 +148,7 @@ def release(plane: ControlPlane) -> Iterator[Release]:
 
 def test_a_region_is_installed_upgraded_rolled_back_and_uninstalled(release: Release) -> None:
     release.deploy("install")
-    release.wait_for_image("0.1.6")
+    release.wait_for_image("0.2.0")
     assert release.machines("node") == GPU_MACHINES
     assert sorted(MACHINES[name][0] for name in release.machines("coordinator")) == ["a", "b", "c"]
 
@@ -160,7 +160,7 @@ def test_a_region_is_installed_upgraded_rolled_back_and_uninstalled(release: Rel
     release.deploy("upgrade", "{image: {tag: 0.2.0}, deployments: {chat: {model: Qwen/Qwen3-32B}}}")
     release.wait_for_image("0.2.0")
     release.helm("rollback", "helixflow", "--wait")
-    release.wait_for_image("0.1.6")
+    release.wait_for_image("0.2.0")
 
     release.deploy("upgrade", "coordinators: {ids: [1, 2, 3, 4, 5]}")
     assert len(release.machines("coordinator")) == 5
@@ -194,7 +194,7 @@ def test_pod_security_restricted_admits_all_pods_except_nodes_that_set_clocks(re
     release.wait_for_event('violates PodSecurity "restricted')
     assert release.pods("node") == []
     release.deploy("upgrade", *CONFIGURATIONS["unprivileged"], "deployments: {chat: {model: Qwen/Qwen3-8B}}")
-    release.wait_for_image("0.1.6")
+    release.wait_for_image("0.2.0")
     assert len(release.machines("deployer")) == 1
 
 
@@ -204,7 +204,7 @@ def test_nvidia_pods_need_the_runtime_class_unless_their_pool_clears_it(release:
         release.deploy("install", waits=False)
         release.wait_for_event('RuntimeClass "nvidia" not found')
         release.deploy("upgrade", "nodes: {pools: {nvidia: {runtimeClassName: '', gpus: 8}}}")
-        release.wait_for_image("0.1.6")
+        release.wait_for_image("0.2.0")
     finally:
         release.plane.apply(RUNTIME_CLASS)
 

@@ -49,7 +49,7 @@ spec:
             chart:
               region: {{ .region }}
               join: {{ toJson .join }}
-              image: {repository: registry.example/helixflow, tag: 0.1.6}
+              image: {repository: registry.example/helixflow, tag: 0.2.0}
               coordinators:
                 ids: {{ toJson .ids }}
                 expose: {domain: helixflow.example}
