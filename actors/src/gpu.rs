@@ -48,6 +48,9 @@ pub enum ClockError {
         /// The reason, and who could change that.
         why: String,
     },
+    /// The node's configuration forbids it.
+    #[error("the node's configuration has `read_only_gpus = true`")]
+    ReadOnly,
     /// This attempt failed.
     #[error("the clock limit was not set")]
     Failed(#[source] GpuAccessError),

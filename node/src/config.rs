@@ -52,6 +52,10 @@ pub struct NodeConfig {
     /// The limit for the draw of all GPUs of the node together, in watts.
     #[serde(default)]
     pub power_limit_watts: Option<NonZeroU32>,
+    /// Whether the node makes no call that changes a GPU, as on rented or shared GPUs. It still watches them, and records the clock limits that
+    /// heat or a power budget would need.
+    #[serde(default)]
+    pub read_only_gpus: bool,
     /// Labels by which the `node_selector` of a deployment selects this node.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,

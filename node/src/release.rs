@@ -7,7 +7,7 @@ use helixflow_env::Env;
 
 use crate::attached::{SharedMemory, remove_containers, remove_firewall, stop_engines};
 use crate::config::NodeConfig;
-use crate::device::{self, DriverProgram, HardwareGpus, Timeouts};
+use crate::device::{self, DriverProgram, GpuOptions, HardwareGpus, Timeouts};
 use crate::error::NodeError;
 use crate::run;
 use crate::weights::StagingFolder;
@@ -28,7 +28,9 @@ pub async fn release_clocks(
 
     let _lock = run::lock(&config.data_dir, env)?;
     let limited = device::count_limited_gpus(Arc::clone(&env.disk), folder)?;
-    let gpus = HardwareGpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), folder).await?;
+
+    let options = GpuOptions { keeps_limits: false, is_read_only: config.read_only_gpus };
+    let gpus = HardwareGpus::open(program, Timeouts::DEFAULT, Arc::clone(&env.disk), folder, options).await?;
     match gpus.release().await.into_iter().next() {
         None => Ok(limited),
         Some(active) => Err(active.into()),

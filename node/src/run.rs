@@ -35,7 +35,7 @@ use crate::attached::{
     AttachedEngines, DiskTier, EngineConfig, has_engines, remove_firewall, stop_engines, tie_engines_to_node,
 };
 use crate::config::{NodeConfig, Processor};
-use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
+use crate::device::{ActiveClockLimit, DriverProgram, GpuOptions, HardwareGpus, NodeGpus, Timeouts};
 use crate::error::NodeError;
 use crate::gauges::HELP;
 use crate::grpc::{InspectionGrpcService, NodeServices};
@@ -96,7 +96,11 @@ async fn run_until(
         found = find_gpus(hardware, &config, &env) => found?,
         () = &mut shutdown => return abandon_start(&config).await,
     };
-    let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated).await;
+    let mut gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated).await;
+    if config.read_only_gpus {
+        gpus.make_read_only();
+    }
+
     let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
 
@@ -389,9 +393,9 @@ async fn find_gpus(
     let Some(program) = program else { return Ok(None) };
     let data_dir = &config.data_dir;
     let disk = Arc::clone(&env.disk);
+    let options = GpuOptions { keeps_limits: has_engines(data_dir), is_read_only: config.read_only_gpus };
 
-    let mut hardware =
-        HardwareGpus::open(program, Timeouts::DEFAULT, disk, data_dir, has_engines(data_dir)).await?;
+    let mut hardware = HardwareGpus::open(program, Timeouts::DEFAULT, disk, data_dir, options).await?;
     if config.requires_gpus() {
         hardware.wait_for_all(GPU_TIMEOUT).await.map_err(NodeError::NoGpu)?;
     }

@@ -19,6 +19,7 @@ pub mod engine_failover;
 pub mod families;
 pub mod fault_proxy;
 pub mod fleet;
+pub mod gpu_recording;
 pub mod http;
 pub mod key_client;
 pub mod llamacpp;

@@ -58,6 +58,8 @@ pub struct GpuControl {
     thermal: Thermal,
     bands: Bands,
     governor: Governor,
+    /// Decides in place of the governor while the GPU is only monitored. Its orders are never sent.
+    dry_run_governor: Governor,
     ownership: ClockOwnership,
     faults: Faults,
     health: DeviceHealth,
@@ -82,6 +84,7 @@ impl GpuControl {
             thermal: Thermal::new(limits),
             bands: Bands::default(),
             governor: Governor::default(),
+            dry_run_governor: Governor::default(),
             ownership: ClockOwnership::new(control),
             faults: Faults::default(),
             health: DeviceHealth::default(),
@@ -154,6 +157,10 @@ impl GpuControl {
             self.ownership.record_order(now);
         }
 
+        // Decide a monitored GPU's limit apart, so that the forecast and the speed still describe the clock that it really has.
+        let dry_run = GovernorInput { may_set_clock: control == ClockControl::MonitorOnly, ..input };
+        self.dry_run_governor.decide(&self.thermal, &dry_run);
+
         let scheduling = self.scheduling(band, now);
         self.finding = self.explain(scheduling, now);
         let assessment = self.assess(band, scheduling, control);
@@ -201,7 +208,10 @@ impl GpuControl {
     }
 
     fn compare(&mut self, reading: &GpuReading, peers: GpuPeers, now: Duration) {
-        let allowed = self.thermal.clocks.at(self.power_ceiling).filter(|_| self.power_ceiling < 1.0);
+        // The ceiling of a monitored GPU is never set, so it excuses no low clock.
+        let is_limited = self.power_ceiling < 1.0 && self.ownership.control != ClockControl::MonitorOnly;
+        let allowed = self.thermal.clocks.at(self.power_ceiling).filter(|_| is_limited);
+
         self.faults.compare(reading, peers, allowed, self.wall_clock(now));
     }
 
@@ -259,6 +269,7 @@ impl GpuControl {
             scheduling,
             control,
             target_clock: self.governor.limit(&self.thermal),
+            withheld_clock: self.dry_run_governor.limit(&self.thermal),
             forecast: self.thermal.forecast(share),
             headroom: self.thermal.headroom(share),
             speed: self.governor.speed(&self.thermal),

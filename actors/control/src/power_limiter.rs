@@ -3,7 +3,7 @@
 //! It sets no clock, so each GPU's governor stays the only writer. Draw is related to the clock limit and not to the measured clock, which
 //! closes the loop also on GPUs that enforce the limit through their power cap.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
@@ -67,6 +67,10 @@ struct Gpu {
 impl Gpu {
     fn is_busy(&self) -> bool {
         self.sampled < self.busy_until
+    }
+
+    const fn is_governed(&self) -> bool {
+        self.sample.is_governed
     }
 }
 
@@ -169,7 +173,7 @@ impl PowerLimiter {
             return report;
         }
 
-        let domains = self.domains(&replicas(), |gpu| gpu.usual_full_draw);
+        let domains = self.domains(&replicas(), Gpu::is_governed, |gpu| gpu.usual_full_draw);
         let used: Vec<_> = domains.iter().filter(|domain| domain.is_busy || domain.has_replica).collect();
 
         // Idle replicas keep enough for their lowest clocks, and for one of them to begin a request at a usable speed.
@@ -195,7 +199,31 @@ impl PowerLimiter {
     }
 
     fn divide(&mut self, watts: f64, replicas: &[PoweredReplica], now: Duration) {
-        let domains = self.domains(replicas, |gpu| gpu.full_draw);
+        let may_rise = now.saturating_sub(self.last_rise) >= INTERVAL;
+        let mut ceilings = BTreeMap::new();
+
+        // Give a GPU whose clock cannot be set the ceiling that it would have otherwise, which its node only records.
+        if !self.gpus.iter().all(Gpu::is_governed) {
+            let all = self.domains(replicas, |_| true, |gpu| gpu.full_draw);
+            ceilings = self.ceilings(watts, all, may_rise);
+        }
+
+        // The governed GPUs make up for the draw of the others.
+        let governed = self.domains(replicas, Gpu::is_governed, |gpu| gpu.full_draw);
+        ceilings.extend(self.ceilings(watts, governed, may_rise));
+
+        for (index, ceiling) in ceilings {
+            self.gpus[index].ceiling = ceiling;
+        }
+
+        self.last_division = Some(now);
+        if may_rise {
+            self.last_rise = now;
+        }
+    }
+
+    /// Divides the watts that the other GPUs leave among these domains. Returns the ceiling for each index of their GPUs.
+    fn ceilings(&self, watts: f64, domains: Vec<ClockDomain>, may_rise: bool) -> BTreeMap<usize, f64> {
         let supply = |is_counted: fn(&&ClockDomain) -> bool| {
             let counted: Vec<_> = domains.iter().filter(is_counted).collect();
             PowerSupply::within(watts - self.draw_beside(&counted), |supply| {
@@ -209,7 +237,8 @@ impl PowerLimiter {
             supply(|sample| sample.is_busy || sample.has_replica),
             supply(|_| true),
         ];
-        let may_rise = now.saturating_sub(self.last_rise) >= INTERVAL;
+
+        let mut ceilings = BTreeMap::new();
         for ClockDomain { gpus, demand, is_busy, has_replica } in domains {
             let [busy, loaded, all] = supplies;
             let supply = if is_busy {
@@ -222,13 +251,10 @@ impl PowerLimiter {
 
             let present = gpus.iter().map(|index| self.gpus[*index].ceiling).fold(1.0, f64::min);
             let ceiling = demand.clock(supply).min(if may_rise { present + MAX_RISE } else { present });
-            gpus.into_iter().for_each(|index| self.gpus[index].ceiling = ceiling);
+            ceilings.extend(gpus.into_iter().map(|index| (index, ceiling)));
         }
 
-        self.last_division = Some(now);
-        if may_rise {
-            self.last_rise = now;
-        }
+        ceilings
     }
 
     /// Returns the measured draw of all GPUs outside these domains.
@@ -237,9 +263,14 @@ impl PowerLimiter {
         (0..self.gpus.len()).filter(is_outside).map(|index| self.gpus[index].draw).sum()
     }
 
-    fn domains(&self, replicas: &[PoweredReplica], full_draw: fn(&Gpu) -> f64) -> Vec<ClockDomain> {
-        let governed = (0..self.gpus.len()).filter(|index| self.gpus[*index].sample.is_governed);
-        let mut sets: Vec<BTreeSet<usize>> = governed.map(|index| [index].into()).collect();
+    fn domains(
+        &self,
+        replicas: &[PoweredReplica],
+        is_included: fn(&Gpu) -> bool,
+        full_draw: fn(&Gpu) -> f64,
+    ) -> Vec<ClockDomain> {
+        let included = (0..self.gpus.len()).filter(|index| is_included(&self.gpus[*index]));
+        let mut sets: Vec<BTreeSet<usize>> = included.map(|index| [index].into()).collect();
         for replica in replicas {
             let joined = sets.extract_if(.., |set| !set.is_disjoint(&replica.gpus)).flatten().collect();
             sets.push(joined);

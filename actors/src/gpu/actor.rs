@@ -420,6 +420,14 @@ impl<R: RunningShard> GpuState<R> {
             tracing::info!(%gpu, %scheduling, cause, "GPU's scheduling state has changed");
         }
 
+        match (last.and_then(|last| last.withheld_clock), assessment.withheld_clock) {
+            (None, Some(clock)) => {
+                tracing::info!(%gpu, limit_mhz = clock.0, "clock would be limited, but the GPU is only monitored");
+            }
+            (Some(_), None) => tracing::info!(%gpu, "clock would no longer be limited"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+
         if is_urgent && let Some(telemetry) = &*self.plan.telemetry.borrow() {
             telemetry.send(TelemetryMessage::Changed);
         }

@@ -172,8 +172,12 @@ impl ClockLimitGuard {
                 self.is_uncertain = false;
                 self.failures = 0;
             }
-            Err(ClockError::NotPermitted { why }) => {
-                tracing::warn!(%gpu, reason = why, "clock limits are not permitted; the GPU is only monitored");
+            Err(refusal @ (ClockError::NotPermitted { .. } | ClockError::ReadOnly)) => {
+                // An admin who has configured this needs no warning.
+                if let ClockError::NotPermitted { why } = refusal {
+                    tracing::warn!(%gpu, reason = why, "clock limits are not permitted; the GPU is only monitored");
+                }
+
                 self.is_uncertain = false;
                 self.next = NextOrder::Idle;
                 return true;

@@ -164,6 +164,7 @@ fn first_report(
                 scheduling: SchedulingState::Active,
                 control: ClockControl::Governed,
                 target_clock: None,
+                withheld_clock: None,
                 forecast: None,
                 headroom: None,
                 speed: Permille(1000),

@@ -98,6 +98,10 @@ pub(crate) struct Args {
     /// previous value, initially built-in]
     #[arg(long, value_name = "NAME|FILE", value_hint = ValueHint::FilePath)]
     engine: Option<PathBuf>,
+    /// Make no call that changes a GPU, as on rented or shared GPUs; `--read-only-gpus=false` ends that [default: the previous value,
+    /// initially false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_only_gpus: Option<bool>,
     /// GPU to simulate on nodes without one: h100, a100, l4 or mi300x [default: h100]
     #[arg(long, alias = "board", value_name = "PRODUCT")]
     gpu: Option<String>,
@@ -169,10 +173,18 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let threads = threads.unwrap_or_else(|| default_threads(layout.nodes.len()));
     let memory = args.memory.map(|mib| Bytes(mib << 20)).or_else(|| earlier.as_ref()?.memory);
     let authority = LocalAuthority::open(&env, &dir, &layout, &args).await?;
+    let read_only_gpus = args.read_only_gpus.or_else(|| Some(earlier.as_ref()?.read_only_gpus));
     let processor = args.processor.or(earlier.map(|config| config.processor)).unwrap_or_default();
-    let speculation = !args.no_speculation;
-    let is_secure = authority.is_some();
-    let options = NodeOptions { processor, threads, speculation, memory, engines, simulated, is_secure };
+    let options = NodeOptions {
+        processor,
+        threads,
+        speculation: !args.no_speculation,
+        memory,
+        engines,
+        simulated,
+        read_only_gpus: read_only_gpus.unwrap_or_default(),
+        is_secure: authority.is_some(),
+    };
     configs::write(&env, &dir, &layout, &options, &args.allow_origin)?;
     let tls = authority.as_ref().map(|authority| authority.issue_all(&env, &dir, &layout)).transpose()?;
     let env = tls.iter().fold(env, |env, tls| env.with_tls(Arc::clone(tls)));

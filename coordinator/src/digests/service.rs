@@ -173,6 +173,7 @@ mod tests {
             scheduling: SchedulingState::Quarantined,
             control: ClockControl::Governed,
             target_clock: Some(MegaHertz(1980)),
+            withheld_clock: None,
             forecast: Some(celsius),
             headroom: Some(MilliCelsius(-1)),
             speed: Permille(1000),

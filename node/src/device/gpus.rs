@@ -30,8 +30,16 @@ pub struct HardwareGpus {
     timeouts: Timeouts,
     /// The GPUs that were found; `None` if the drivers did not open in time.
     inventory: Option<Inventory>,
-    /// Whether the limits of an earlier run stay until the GPUs' actors replace them.
-    keeps_limits: bool,
+    options: GpuOptions,
+}
+
+/// What a node may do with the clock limits of its earlier runs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct GpuOptions {
+    /// Whether they stay until the GPUs' actors replace them, since engines of an earlier run are computing under them.
+    pub(crate) keeps_limits: bool,
+    /// Whether they stay for good, since the node must change no GPU.
+    pub(crate) is_read_only: bool,
 }
 
 /// A clock limit of this node that could not be released.
@@ -105,16 +113,16 @@ impl HardwareGpus {
         disk: Arc<dyn Disk>,
         folder: &Path,
     ) -> Result<Self, JournalError> {
-        Self::open(program, timeouts, disk, folder, false).await
+        Self::open(program, timeouts, disk, folder, GpuOptions::default()).await
     }
 
-    /// Does the same as [`Self::find`], but may keep the limits, since engines of an earlier run are computing under them.
-    pub async fn open(
+    /// Does the same as [`Self::find`], but may keep the limits.
+    pub(crate) async fn open(
         program: DriverProgram,
         timeouts: Timeouts,
         disk: Arc<dyn Disk>,
         folder: &Path,
-        keeps_limits: bool,
+        options: GpuOptions,
     ) -> Result<Self, JournalError> {
         let mut journal = Journal::open(disk, folder)?;
         journal.remove_expired();
@@ -122,7 +130,7 @@ impl HardwareGpus {
         let journal = Arc::new(Mutex::new(journal));
         let driver = DriverClient::start(program, timeouts);
         let inventory = timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten();
-        let hardware = Self { driver, journal, timeouts, inventory, keeps_limits };
+        let hardware = Self { driver, journal, timeouts, inventory, options };
         match &hardware.inventory {
             None => tracing::warn!("GPU drivers did not respond in time"),
             Some(inventory) => {
@@ -237,6 +245,10 @@ impl HardwareGpus {
     }
 
     async fn release_gpu(&self, gpu: &GpuId) -> Result<(), GpuAccessError> {
+        if self.options.is_read_only {
+            return Err(ClockError::ReadOnly.into());
+        }
+
         // Drivers that did not open in time would not respond to this call either.
         if self.inventory.is_none() {
             return Err(DriverTimeout.into());
@@ -246,7 +258,8 @@ impl HardwareGpus {
     }
 
     async fn release_earlier_limits(&self) {
-        if self.keeps_limits {
+        // A read-only node goes on to warn of the limits, since its actors will not replace them.
+        if self.options.keeps_limits && !self.options.is_read_only {
             return;
         }
 

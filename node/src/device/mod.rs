@@ -9,7 +9,7 @@
 //! gpus            the GPUs as the node's actors use them      clock       limits the clock of a GPU
 //! supervisor      starts and replaces the driver process      journal     the clock limits that are set, on disk
 //! driver_process  that process, with one thread a GPU       driver      the interface that nvml and amdgpu implement
-//!                                                             protocol    the messages between node and driver process
+//! read_only       a GPU that takes no orders                  protocol    the messages between node and driver process
 //! ```
 
 mod allocation;
@@ -22,6 +22,7 @@ mod journal;
 mod node_gpus;
 mod nvml;
 mod protocol;
+mod read_only;
 mod simulated;
 mod supervisor;
 mod topology;
@@ -34,7 +35,7 @@ use helixflow_env::Disk;
 use helixflow_model::Bytes;
 
 pub(crate) use allocation::{DeviceAllocation, DeviceAllocator};
-pub(crate) use gpus::{DriverProbe, probe_drivers};
+pub(crate) use gpus::{DriverProbe, GpuOptions, probe_drivers};
 pub(crate) use node_gpus::NodeGpus;
 pub use simulated::SimulatedConfig;
 pub(crate) use simulated::router as simulated_router;

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::allocation::DeviceAllocator;
 use super::gpus::HardwareGpus;
+use super::read_only::ReadOnlyGpu;
 use super::simulated::{self, SimulatedConfig, SimulatedGpu};
 use super::topology::{self, GpuLinks};
 use super::traits::traits;
@@ -47,6 +48,15 @@ impl NodeGpus {
         let devices = readings.into_iter().map(|reading| Some(reading.ok()?.ok()?.devices));
         let devices = devices.map(Option::unwrap_or_default).collect();
         Self { all, simulated, links, devices }
+    }
+
+    /// Lets no order of the node's actors reach these GPUs.
+    pub(crate) fn make_read_only(&mut self) {
+        tracing::info!("GPUs are read-only; their clocks and power limits stay as they are");
+
+        for gpu in &mut self.all {
+            *gpu = Arc::new(ReadOnlyGpu(Arc::clone(gpu)));
+        }
     }
 
     /// Returns the memory of all GPUs that answered; `None` if none did. Simulated ones share the machine's.

@@ -52,6 +52,7 @@ fn gpu() -> GpuReport {
         scheduling: SchedulingState::Cordoned,
         control: ClockControl::Governed,
         target_clock: Some(MegaHertz(1450)),
+        withheld_clock: None,
         forecast: Some(MilliCelsius(84_000)),
         headroom: Some(MilliCelsius(-1_000)),
         speed: Permille(820),

@@ -124,6 +124,7 @@ pub(crate) fn metrics() -> PrometheusHandle {
 fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
         power_limit_watts: None,
+        read_only_gpus: false,
         sleep_memory: Default::default(),
         host_memory: None,
         kv_cache_dir: None,

@@ -35,6 +35,9 @@ pub struct GpuAssessment {
     pub control: ClockControl,
     /// The clock limit that the governor wants; `None` for no limit.
     pub target_clock: Option<MegaHertz>,
+    /// The clock limit that the governor would set, on a GPU that is only monitored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withheld_clock: Option<MegaHertz>,
     /// The die temperature expected in some seconds with this clock limit.
     pub forecast: Option<MilliCelsius>,
     /// Degrees from the forecast to the temperature at which heat costs speed; negative above it, `None` without a known limit.

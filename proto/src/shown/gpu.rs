@@ -52,6 +52,8 @@ pub struct ShownGpu {
     pub clock_control: &'static str,
     /// The governor's clock limit; null when there is none.
     pub target_clock_mhz: Option<u32>,
+    /// The clock limit that the governor would set, on a GPU that is only monitored; null when there is none.
+    pub withheld_clock_mhz: Option<u32>,
     /// The forecast temperature, some seconds ahead.
     pub forecast_celsius: Option<f64>,
     /// Degrees from the forecast to the temperature at which the GPU slows down; negative beyond it.
@@ -146,6 +148,7 @@ impl ShownGpu {
             finding: assessment.finding.map(|finding| GpuFinding::from(finding).into()),
             clock_control: ClockControl::try_from(assessment.control()).map_or(UNKNOWN, ClockControl::as_str),
             target_clock_mhz: assessment.target_clock_mhz,
+            withheld_clock_mhz: assessment.withheld_clock_mhz,
             forecast_celsius: assessment.forecast_millicelsius.map(degrees),
             headroom_celsius: assessment.headroom_millicelsius.map(degrees),
             speed: thousandths(assessment.speed_permille),

@@ -91,6 +91,19 @@ fn the_error_for_a_driver_that_refuses_names_the_next_step() -> Result<()> {
 }
 
 #[test]
+fn a_read_only_node_leaves_an_earlier_limit_to_its_admin() -> Result<()> {
+    let node = Node::new(r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
+    std::fs::write(node.path("clocks.json"), JOURNAL)?;
+
+    let config = std::fs::read_to_string(node.path("node.toml"))?;
+    std::fs::write(node.path("node.toml"), config + "read_only_gpus = true\n")?;
+
+    check_refusal(&node.release()?, 1, &["nvidia-smi -rgc -i GPU-0", "read_only_gpus"])?;
+    assert_eq!(node.changes(), "");
+    Ok(())
+}
+
+#[test]
 fn the_clock_limits_of_a_running_node_are_not_released() -> Result<()> {
     let node = Node::new(r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
     std::fs::write(node.path("clocks.json"), JOURNAL)?;

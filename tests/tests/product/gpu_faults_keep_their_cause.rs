@@ -4,15 +4,14 @@
 #![expect(clippy::disallowed_methods, reason = "a test of real processes writes real files")]
 
 use std::fs;
-use std::process::Command;
 
-use anyhow::{Context, Result};
-use helixflow_control::{RecordedStep, RecordingHeader};
-use helixflow_model::{GpuAssessment, SchedulingState};
+use anyhow::Result;
+use helixflow_model::SchedulingState;
 use helixflow_tests::cluster::{TINY_MODEL, TestCluster};
 use helixflow_tests::fleet::{Fleet, FleetSetup};
+use helixflow_tests::gpu_recording::Recording;
 use helixflow_tests::nvml_stub::nvml_stub;
-use helixflow_tests::program::{check_refusal, run_with, stdout_of};
+use helixflow_tests::program::{check_refusal, run_with};
 use serde_json::{Value, json};
 
 const SCRIPT: &str = "nvml.json";
@@ -63,23 +62,6 @@ impl Machine {
         let output = run_with(&["check", &config], "", &variables(&self.library, &self.script))?;
         Ok(String::from_utf8(output.stdout)?)
     }
-
-    /// Returns the GPU's recording from a new support bundle.
-    fn recording(&self) -> Result<(RecordingHeader, Vec<RecordedStep>)> {
-        let archive = self.fleet.folder().join("bundle.zip").display().to_string();
-        stdout_of(self.fleet.cluster.run(&["support-bundle", "--output", &archive])?)?;
-
-        let unpack =
-            "import sys, zipfile; sys.stdout.buffer.write(zipfile.ZipFile(sys.argv[1]).read(sys.argv[2]))";
-        let path = "helixflow-support/readings/node-1/GPU-0.jsonl";
-        let text = stdout_of(
-            Command::new(helixflow_tests::python()?).args(["-c", unpack, &archive, path]).output()?,
-        )?;
-
-        let mut lines = text.lines();
-        let header = serde_json::from_str(lines.next().context("a header")?)?;
-        Ok((header, lines.map(serde_json::from_str).collect::<Result<_, _>>()?))
-    }
 }
 
 fn script(mut gpu: Value) -> String {
@@ -114,14 +96,15 @@ fn a_fault_is_named_everywhere_and_lasts_until_a_recheck() -> Result<()> {
     let finding = gpu(cluster)["finding"].clone();
     cluster.restart("node-1")?;
 
-    let (header, steps) = cluster
-        .wait_for_some("a recording", |_| machine.recording().ok().filter(|(_, steps)| steps.len() > 1))?;
-    let decisions: Vec<GpuAssessment> = steps.iter().map(|step| step.assessment).collect();
+    let recording = cluster.wait_for_some("a recording", |cluster| {
+        Recording::of_first_node(cluster, "GPU-0").ok().filter(|recording| recording.steps.len() > 1)
+    })?;
+    let decisions = recording.decisions();
     assert!(
         decisions.iter().all(|decision| decision.scheduling == SchedulingState::Quarantined),
         "{decisions:?}"
     );
-    assert_eq!(header.replay(&steps), decisions);
+    assert_eq!(recording.replay(), decisions);
     assert_eq!(gpu(cluster)["finding"], finding);
 
     check_refusal(&cluster.run(&["node", "recheck", "node-1", "--gpu", "7"])?, 1, &["node-1 has no GPU 7"])?;

@@ -92,6 +92,7 @@ mod pipeline_parallelism_serves_a_large_model;
 mod power_budgets_limit_clocks;
 mod prefill_replicas_compute_prompts;
 mod queues_have_configured_limits;
+mod read_only_gpus_keep_their_settings;
 mod real_engines_combine_features;
 mod reasoning_and_calls_are_parsed;
 mod recipes_describe_model_families;

@@ -111,6 +111,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
 fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
         power_limit_watts: None,
+        read_only_gpus: false,
         sleep_memory: Default::default(),
         host_memory: None,
         kv_cache_dir: None,

@@ -103,3 +103,12 @@ fn the_others_make_up_for_a_gpu_whose_clock_cannot_be_set() {
     let (_, draws) = run(&[BUSY, PowerSample { is_governed: false, ..BUSY }], &[], 900, 2, 1);
     assert!(draws[50..].iter().all(|draw| *draw <= 900.0), "{draws:?}");
 }
+
+#[test]
+fn gpus_whose_clocks_cannot_be_set_get_the_ceiling_that_would_keep_the_limit() {
+    let monitored = PowerSample { is_governed: false, ..BUSY };
+    let clocks = ceilings(&[monitored; 2], &[], 900);
+
+    let expected_draw: f64 = clocks.iter().map(|clock| BUSY.watts * relative_draw(*clock)).sum();
+    assert!((850.0..=900.0).contains(&expected_draw), "{expected_draw} W at {clocks:?}");
+}

@@ -32,6 +32,25 @@ fn a_gpu_whose_clock_may_not_be_set_gets_no_orders_and_reports_it() {
 }
 
 #[test]
+fn a_hot_gpu_that_is_only_monitored_records_the_limit_that_it_would_get() {
+    let mut rig = Rig::new(Plant::new(Design::DATACENTER, 50.0), ClockControl::MonitorOnly);
+
+    let hot = rig.run(600.0, |_| 1.0, |_| 50.0).outcome.unwrap().assessment;
+    assert!(hot.withheld_clock.is_some(), "{hot:?}");
+
+    let cooled = rig.run(1200.0, |_| 0.0, |_| 20.0).outcome.unwrap().assessment;
+    assert_eq!(cooled.withheld_clock, None);
+}
+
+#[test]
+fn a_governed_gpu_withholds_no_limit() {
+    let assessment = hot().run(10.0, |_| 1.0, |_| 55.0).outcome.unwrap().assessment;
+
+    assert!(assessment.target_clock.is_some(), "{assessment:?}");
+    assert_eq!(assessment.withheld_clock, None);
+}
+
+#[test]
 fn a_gpu_whose_orders_are_refused_is_only_monitored() {
     let mut rig = hot();
     rig.control.record_refused_order();

@@ -81,6 +81,16 @@ fn a_clock_that_the_power_budget_holds_down_is_no_fault() {
 }
 
 #[test]
+fn a_power_budget_excuses_no_slow_clock_of_a_monitored_gpu() {
+    let mut gpu = H100::new();
+    gpu.control.record_refused_order();
+    gpu.input.power_ceiling_ppm = Some(400_000);
+
+    let assessment = gpu.run(&at_clock(780, ClockReasons::REQUESTED), 600);
+    assert_eq!(verdict(assessment), (Draining, Some(GpuCauseKind::SlowClock)));
+}
+
+#[test]
 fn gpus_of_other_replicas_convict_only_one_that_firmware_holds_down() {
     for (reasons, expected) in [(ClockReasons::POWER_CAP, Active), (ClockReasons::SOFTWARE_THERMAL, Draining)]
     {

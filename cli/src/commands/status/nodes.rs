@@ -73,7 +73,8 @@ fn node_notes(node: &ShownNode) -> impl Iterator<Item = String> {
     };
 
     let is_unusual = |gpu: &ShownGpu| {
-        gpu_cell::needs_attention(gpu) || gpu.target_clock_mhz.is_some() || gpu.is_clocked_by_others()
+        let has_limit = gpu.target_clock_mhz.is_some() || gpu.withheld_clock_mhz.is_some();
+        gpu_cell::needs_attention(gpu) || has_limit || gpu.is_clocked_by_others()
     };
     let gpus = node.gpus.iter().enumerate().filter(move |(_, gpu)| is_unusual(gpu));
     let gpus = gpus.map(|(index, gpu)| format!(" GPU {index}: {}", gpu_state(gpu)));
@@ -115,6 +116,7 @@ fn gpu_state(gpu: &ShownGpu) -> String {
         gpu.occupation(),
         gpu.core_clock_mhz.map(|clock| format!("{clock} MHz")),
         gpu.target_clock_mhz.map(|clock| format!("limit {clock}")),
+        gpu.withheld_clock_mhz.map(|clock| format!("would be limited to {clock}")),
         gpu.is_clocked_by_others().then(|| "set by another program".to_owned()),
     ];
     parts.into_iter().flatten().fold(celsius, |text, part| format!("{text}, {part}"))

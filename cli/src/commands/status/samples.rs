@@ -48,6 +48,7 @@ pub(crate) fn hot_gpu() -> BoardReport {
             duty: Duty::NoNewShards.into(),
             control: ClockControl::Governed.into(),
             target_clock_mhz: Some(1450),
+            withheld_clock_mhz: None,
             forecast_millicelsius: Some(88_000),
             headroom_millicelsius: Some(-1_000),
             speed_permille: 820,

@@ -18,6 +18,7 @@ pub(crate) struct NodeOptions {
     pub(crate) memory: Option<Bytes>,
     pub(crate) engines: Vec<EngineConfig>,
     pub(crate) simulated: SimulatedConfig,
+    pub(crate) read_only_gpus: bool,
     /// Whether all processes have certificates.
     pub(crate) is_secure: bool,
 }
@@ -60,7 +61,16 @@ pub(crate) fn write(
     }
 
     for process in &layout.nodes {
-        let NodeOptions { processor, threads, speculation, memory, engines, simulated, is_secure } = options;
+        let NodeOptions {
+            processor,
+            threads,
+            speculation,
+            memory,
+            engines,
+            simulated,
+            read_only_gpus,
+            is_secure,
+        } = options;
         let mut file = json!({
             "cluster": layout.cluster,
             "region": process.region,
@@ -80,6 +90,9 @@ pub(crate) fn write(
         }
         if !speculation {
             file["speculation"] = json!(false);
+        }
+        if *read_only_gpus {
+            file["read_only_gpus"] = json!(true);
         }
 
         if *is_secure {
@@ -124,6 +137,7 @@ mod tests {
             processor: Processor::Cpu,
             engines: Vec::new(),
             simulated: hot.clone(),
+            read_only_gpus: false,
             is_secure: false,
         };
         write(&env, &dir, &layout, &options, &[]).expect("a disk that works");

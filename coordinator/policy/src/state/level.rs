@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The level of this build. A new command, or a new field or variant inside a command, needs a level that no release has.
-/// No release has level 13 yet, so such a change takes that level.
+/// Release 0.1.6 has level 13, so the next such change adds level 14.
 pub const FEATURE_LEVEL: FeatureLevel = RELEASE_0_1_6;
 
 /// The level of 0.1.3, the oldest release with a rolling upgrade. A coordinator does not start beside one below it.

@@ -29,6 +29,7 @@ fn gpu(Heat { scheduling, band }: Heat) -> GpuReport {
             scheduling,
             control: ClockControl::Governed,
             target_clock: None,
+            withheld_clock: None,
             forecast: None,
             headroom: None,
             speed: Permille(1000),

@@ -23,6 +23,7 @@ pub(crate) const COOL: GpuAssessment = GpuAssessment {
     scheduling: SchedulingState::Active,
     control: ClockControl::Governed,
     target_clock: None,
+    withheld_clock: None,
     forecast: None,
     headroom: Some(MilliCelsius(30_000)),
     speed: Permille(1000),

@@ -130,6 +130,7 @@ fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
             duty: Duty::Full.into(),
             control: ClockControl::Governed.into(),
             target_clock_mhz: None,
+            withheld_clock_mhz: None,
             forecast_millicelsius: Some(87_000 - margin),
             headroom_millicelsius: Some(margin),
             speed_permille: 900 + noise.below(101),

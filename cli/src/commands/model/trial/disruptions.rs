@@ -308,7 +308,10 @@ impl<'a> Disruptor<'a> {
 
         let most = read(&status, &|gpu| gpu.limits.clock_most_mhz)
             .ok_or_else(|| skipped("the GPU does not report its clocks"))?;
-        let next_step = format!("run `helixflow check` on node-{}: setting clocks needs root", node.id);
+        let next_step = format!(
+            "run `helixflow check` on node-{}: setting clocks needs root, and no `read_only_gpus`",
+            node.id
+        );
         if read(&status, &|gpu| gpu.is_only_monitored().then_some(0)).is_some() {
             return Err(failed(format!("node-{} may not set the clock of {id}", node.id), next_step));
         }

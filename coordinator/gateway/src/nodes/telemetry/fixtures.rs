@@ -46,6 +46,7 @@ pub fn gpu(band: Band, scheduling: SchedulingState) -> GpuReport {
         scheduling,
         control: ClockControl::Governed,
         target_clock: None,
+        withheld_clock: None,
         forecast: None,
         headroom: None,
         speed: Permille(1000),
