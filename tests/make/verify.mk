@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-month verify-runbooks verify-engine-firewall verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
+        verify-card verify-month verify-runbooks verify-engine-firewall verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -284,6 +284,18 @@ verify-month: release $(DEPLOYMENT)/installed $(CONTAINERS)/installed $(BIN)/cur
 	cargo build --profile $(PROFILE) --locked --package helixflow-nvml-stub
 	rm -rf $(MONTH) && mkdir -p $(MONTH)
 	unshare --mount sh -c 'mount --bind $(MONTH) $(MONTH) && exec $(CONTAINER_HOST) $(DEPLOYMENT)/bin/python -Bu -m month $(MONTH_OPTIONS) $(ARGS)'
+
+# On a GPU the trial measures speed, so it needs the optimised binary. Without one it runs on the CPU, with the NVML stub.
+HAS_GPU     := $(shell command -v nvidia-smi)
+CARD_BINARY := $(if $(HAS_GPU),$(RELEASE),$(DEBUG))
+CARD_PYTHON := $(if $(HAS_GPU),$(VLLM_NEWEST),$(VLLM))/bin/python
+CARD_OPTIONS = --binary $(CARD_BINARY) --folder $(CARGO_TARGET_DIR)/card $(if $(HAS_GPU),,--nvml-stub $(dir $(DEBUG))libhelixflow_nvml_stub.so)
+
+# A binary and a vLLM from elsewhere are used as they are.
+verify-card: $(if $(HAS_GPU),,build) $(if $(filter $(RELEASE),$(CARD_BINARY)),release)
+verify-card: $(patsubst %/bin/python,%/installed,$(filter $(TOOLS)/%,$(CARD_PYTHON)))
+verify-card: ## Prove HelixFlow on one NVIDIA GPU with real vLLM, within 20 minutes; without a GPU, run what a CPU can. ARGS selects steps
+	PYTHONPATH=tests/scripts $(CARD_PYTHON) -B -m card $(CARD_OPTIONS) $(ARGS)
 
 verify-runbooks: site $(BROWSER)/installed ## Search the manual in Chromium for the text of each notification; expect its runbook
 	$(BROWSER)/bin/python -B tests/scripts/search_runbooks.py $(CARGO_TARGET_DIR)/site
