@@ -7,7 +7,7 @@
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
         verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
-        verify-card verify-month verify-runbooks verify-engine-firewall verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
+        verify-card verify-card-replay verify-month verify-runbooks verify-engine-firewall verify-load-balancer verify-reload verify-measurements verify-notifications verify-real-size verify-faults verify-features verify-sglang verify-model-test verify-vllm-versions verify-vllm-newest verify-recipes product-tools
 
 # The tests of `product` start the binary, the NVML stub, the default model and stand-ins in Python, none of which cargo provides.
 product-tools: build model $(VENV)/installed $(BIN)/kill
@@ -296,6 +296,12 @@ verify-card: $(if $(HAS_GPU),,build) $(if $(filter $(RELEASE),$(CARD_BINARY)),re
 verify-card: $(patsubst %/bin/python,%/installed,$(filter $(TOOLS)/%,$(CARD_PYTHON)))
 verify-card: ## Prove HelixFlow on one NVIDIA GPU with real vLLM, within 20 minutes; without a GPU, run what a CPU can. ARGS selects steps
 	PYTHONPATH=tests/scripts $(CARD_PYTHON) -B -m card $(CARD_OPTIONS) $(ARGS)
+
+REPORT := $(CARGO_TARGET_DIR)/card/report.zip
+
+verify-card-replay: export HELIXFLOW_TEST_REPORT := $(abspath $(REPORT))
+verify-card-replay: product-tools ## Feed the GPU's readings in a REPORT of verify-card to today's heat control; expect the recorded decisions
+	$(PRODUCT_TESTS) a_trials_readings_are_replayed:: -- --ignored --nocapture
 
 verify-runbooks: site $(BROWSER)/installed ## Search the manual in Chromium for the text of each notification; expect its runbook
 	$(BROWSER)/bin/python -B tests/scripts/search_runbooks.py $(CARGO_TARGET_DIR)/site

@@ -12,6 +12,7 @@ mod a_saturated_cluster_holds_no_election;
 mod a_team_is_told_of_problems;
 mod a_team_proves_its_model;
 mod a_tenant_is_exported_and_erased;
+mod a_trials_readings_are_replayed;
 mod adapters_are_served_as_models;
 mod an_idle_cluster_uses_no_cpu;
 mod attached_engines_fail_safely;
