@@ -33,12 +33,12 @@ pub struct HardwareGpus {
     options: GpuOptions,
 }
 
-/// What a node may do with the clock limits of its earlier runs.
+/// The rules for the clock limits that earlier runs of a node have left.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct GpuOptions {
-    /// Whether they stay until the GPUs' actors replace them, since engines of an earlier run are computing under them.
+    /// Whether the limits stay until the GPUs' actors replace them, since engines of an earlier run are computing under them.
     pub(crate) keeps_limits: bool,
-    /// Whether they stay for good, since the node must change no GPU.
+    /// Whether the limits stay for good, since the node must change no GPU.
     pub(crate) is_read_only: bool,
 }
 
