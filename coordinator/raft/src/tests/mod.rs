@@ -4,5 +4,6 @@ mod bare;
 mod decoding;
 mod formats;
 mod group;
+mod released;
 mod store;
 mod upgrade;
