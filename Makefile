@@ -5,7 +5,7 @@ export CARGO_TARGET_DIR := $(CURDIR)/target
 # RUSTFLAGS would replace the flags of .cargo/config.toml.
 unexport RUSTFLAGS
 
-# The Cargo profile of `up`, `release`, the verifications and the benchmarks: release or dist.
+# The Cargo profile of `release`, the verifications and the benchmarks: release or dist.
 PROFILE := release
 # Extra arguments for the program that a target starts: make up ARGS="--nodes 2".
 ARGS ?=
@@ -33,9 +33,11 @@ help help-all:
 	    /^[a-z]/ && sub(".* ## ", "") { printf "  make %-26s %s\n", name, $$0 }' $(FILES)
 	@test $@ = help-all || printf '\nmake help-all also lists benchmarks, long verifications and tools.\n'
 
-up: release ## Build and run a local cluster in the foreground; Ctrl-C stops it
-	@echo "The binary is $(RELEASE); make install puts it on the PATH."
-	@exec $(RELEASE) up $(ARGS)
+# Selecting the workspace and one small test gives the dependencies the features of `build`, so that `make test` reuses all of this.
+up: ## Build and run a local cluster in the foreground; Ctrl-C stops it
+	cargo build --workspace --bin helixflow --test linearizability --locked
+	@echo "The binary is $(DEBUG); make install puts an optimised one on the PATH."
+	@exec $(DEBUG) up $(ARGS)
 
 install: ## Install the binary `helixflow` into cargo's bin folder
 	cargo install --locked --path cli

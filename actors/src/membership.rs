@@ -35,13 +35,13 @@ use crate::tree::ActorStatus;
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// Failed attempts in a row before a warning: about twenty seconds, which outlasts an election and a restart.
 const WARN_AFTER: u32 = 12;
-/// How often the inventory is offered again while a coordinator of an earlier release cannot record it.
+/// How often the inventory is offered again while an unfinished upgrade keeps it from being recorded.
 const REGISTER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the cluster sends to this node.
 #[derive(Debug)]
 pub(crate) enum MembershipEvent {
-    /// The node's id, and the incarnation that gives it; 0 from a coordinator before 0.1.6.
+    /// The node's id, and the incarnation that gives it.
     Joined(NodeId, Incarnation),
     /// The desired state and the coordinators.
     Updated(NodeUpdate),

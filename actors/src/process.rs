@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helixflow_env::net::Tls;
 use helixflow_env::{Disk, Env, WallClock};
-use helixflow_model::{CertificateValidity, ProcessReport, ReplicaId};
+use helixflow_model::{CertificateValidity, FEATURE_LEVEL, ProcessReport, ReplicaId};
 use tokio::time::Instant;
 
 use crate::crashes::CrashLog;
@@ -45,7 +45,12 @@ impl NodeProcess {
     pub(crate) fn report(&self) -> ProcessReport {
         let disk_free_bytes = self.disk.free_space(&self.data_dir).ok();
         let clock_unix_ms = u64::try_from(self.clock.now_unix_ms()).ok();
-        ProcessReport { started_unix_ms: self.started_unix_ms, disk_free_bytes, clock_unix_ms }
+        ProcessReport {
+            started_unix_ms: self.started_unix_ms,
+            disk_free_bytes,
+            clock_unix_ms,
+            feature_level: Some(FEATURE_LEVEL.0),
+        }
     }
 
     /// Returns the dates of the node's own certificate, if it has one.

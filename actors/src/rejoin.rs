@@ -9,7 +9,7 @@ use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{ListUnreadyModelsRequest, UnreadyModel};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::channel::{self, internal_request};
 use crate::coordinators::Coordinators;
@@ -74,14 +74,11 @@ impl RejoinProbe {
         let mut client =
             OperationsServiceClient::new(channel.map_err(|error| Status::unavailable(error.to_string()))?);
         let call = client.list_unready_models(internal_request(&self.env, ListUnreadyModelsRequest {}));
-        match timeout(CALL_TIMEOUT, call)
-            .await
-            .map_err(|_| Status::unavailable(format!("{address} does not answer")))?
-        {
-            Ok(response) => Ok(response.into_inner().models),
-            // With coordinators of 0.1.3, only the node's own replicas count.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-            Err(status) => Err(status),
-        }
+        let answer = timeout(CALL_TIMEOUT, call).await;
+
+        Ok(answer
+            .map_err(|_| Status::unavailable(format!("{address} does not answer")))??
+            .into_inner()
+            .models)
     }
 }

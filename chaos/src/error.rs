@@ -4,9 +4,8 @@ use std::io;
 use std::path::PathBuf;
 
 use helixflow_client::ClientError;
+use helixflow_env::cluster_file::ClusterFileError;
 use helixflow_env::config::ConfigError;
-
-use crate::cluster_file::ClusterFileError;
 
 /// An experiment that could not run.
 #[derive(Debug, thiserror::Error)]

@@ -4,7 +4,6 @@
 //! experiment    faults from a file, a recorder, checks and reports
 //!    ├─ target        real processes on this machine
 //!    └─ simulation    coordinators and nodes in one thread, in simulated time
-//! injection     faults of a process's network, disk and clock, for both
 //! kill_each     kills each process in turn
 //! load          closed-loop clients with repeatable prompts
 //! agents, heat, route, prefill,
@@ -16,11 +15,9 @@
 
 pub mod agents;
 pub mod benchmark;
-pub mod cluster_file;
 mod error;
 pub mod experiment;
 pub mod heat;
-pub mod injection;
 pub mod kill_each;
 pub mod load;
 mod parallel;

@@ -91,6 +91,12 @@ impl LoadGenerator {
         (0..self.clients.len()).all(completed)
     }
 
+    /// Stops the clients without waiting for the open requests, and returns the records of those that have ended.
+    #[must_use]
+    pub fn cancel(self) -> Vec<RequestRecord> {
+        self.take_records()
+    }
+
     /// Waits for the open requests, stops the clients and returns the records of all requests.
     pub async fn stop(mut self) -> Vec<RequestRecord> {
         self.stop.send_replace(true);

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use helixflow_client::{Client, ClientError, ClientOptions};
 use helixflow_env::Env;
+use helixflow_env::cluster_file::{ClusterFile, ProcessRecord};
 
-use crate::cluster_file::{ClusterFile, ProcessRecord};
 use crate::error::ChaosError;
 
 pub use faults::{LocalTestbed, heal};

@@ -153,8 +153,11 @@ impl Agent {
 
 /// Returns a text as one word for a shell.
 pub fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:@%".contains(c);
-    if text.chars().all(is_plain) { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    let quoter = shlex::Quoter::new().allow_nul(true);
+
+    // Quote around each equals sign, so that `--flag=value` stays as people write it.
+    let parts = text.split('=').map(|part| quoter.quote(part).unwrap_or_default());
+    parts.collect::<Vec<_>>().join("=")
 }
 
 fn claude_variables(

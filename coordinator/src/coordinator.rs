@@ -28,6 +28,7 @@ use tonic::service::Routes;
 use crate::clock::AgreedClock;
 use crate::config::CoordinatorConfig;
 use crate::error::CoordinatorError;
+use crate::gauges;
 use crate::notifications::{Receivers, WebhookTransport};
 use crate::ports::{Addresses, Ports};
 use crate::problems::HealthMonitor;
@@ -36,7 +37,6 @@ use crate::stop_steps::StopSteps;
 use crate::superseded::Superseded;
 use crate::tasks::{DRAIN_TIMEOUT, Tasks};
 use crate::threads::Threads;
-use crate::{gauges, outdated_peers};
 
 /// Open files for the connections of a thousand nodes, in both directions, and of clients. Fewer cause a warning.
 const MIN_OPEN_FILES: u64 = 4096;
@@ -205,7 +205,7 @@ impl CoordinatorServer {
         };
 
         let (raft, routes) = start_raft(setup, threads.raft.handle()).await?;
-        check_cluster(&raft, &config, &env, tls.is_some()).await?;
+        check_certificate(&raft, tls.is_some()).await?;
 
         let reload_port = command.and_then(|command| open_reload_port(&config, command));
         let (advice, latest_advice) = watch::channel(None);
@@ -229,7 +229,7 @@ impl CoordinatorServer {
         let certificates = tasks.keep_certificate(tls, &addresses);
         tasks.serve_raft(raft_port, routes, threads.raft.handle());
 
-        let (gauges, requests) = tasks.serve_clients(grpc, api, &threads, certificates)?;
+        let (gauges, requests) = tasks.start_services(grpc, api, &threads, certificates)?;
         let routing = gauges.routing.clone();
         tasks.serve_http(http, metrics, gauges, exposition);
         tasks.join(&addresses);
@@ -422,25 +422,14 @@ fn open_reload_port(config: &CoordinatorConfig, command: OwnCommand) -> Option<R
     .ok()
 }
 
-/// Checks that this coordinator can serve the cluster in its stored state. Stops Raft if it cannot.
-async fn check_cluster(
-    raft: &Handle,
-    config: &CoordinatorConfig,
-    env: &Env,
-    has_certificate: bool,
-) -> Result<(), CoordinatorError> {
-    let state = Arc::clone(&raft.state().borrow());
-    let checked = if !has_certificate && state.trust().is_closed() {
-        Err(CoordinatorError::NoCertificate)
-    } else {
-        outdated_peers::check(env, &Hello::new(config.cluster.clone()), config.id, state.coordinators()).await
-    };
-
-    if checked.is_err() {
-        raft.stop().await;
+/// Refuses to run without a certificate in a cluster that requires one, and stops Raft then.
+async fn check_certificate(raft: &Handle, has_certificate: bool) -> Result<(), CoordinatorError> {
+    if has_certificate || !raft.state().borrow().trust().is_closed() {
+        return Ok(());
     }
 
-    checked
+    raft.stop().await;
+    Err(CoordinatorError::NoCertificate)
 }
 
 /// Returns the error that a task ended with, if any.

@@ -11,7 +11,6 @@ use helixflow_env::config::ConfigError;
 use helixflow_env::net::TlsError;
 use helixflow_gateway::quotas::RedisError;
 use helixflow_model::{CoordinatorId, Incarnation};
-use helixflow_proto::compatibility::outdated;
 use helixflow_raft::{RaftStartError, RaftStopped, UnreadableEntry};
 use helixflow_records::postgres::DatabaseError;
 
@@ -45,14 +44,6 @@ pub enum CoordinatorError {
          remove it from the cluster, and let its machine join again"
     )]
     NoCertificate,
-    /// Another coordinator runs a release that is too old for a rolling upgrade.
-    #[error("{}", outdated(format_args!("{id} at {address}")))]
-    OutdatedPeer {
-        /// The other coordinator.
-        id: CoordinatorId,
-        /// Its gRPC address.
-        address: String,
-    },
     /// The data directory cannot be created.
     #[error("data_dir {path} cannot be created: check its parent and the permissions")]
     DataDir {

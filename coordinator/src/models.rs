@@ -12,7 +12,6 @@ use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
 use helixflow_policy::engine_check::{EngineAdvice, without_guesses};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, keep_known_settings, set_up};
 use helixflow_policy::state::{ClusterState, Node, NodeHealth, VersionSettings};
-use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::convert::{model_to_wire, parse_gpu_request};
 use helixflow_proto::error::{Reason, invalid_argument, pull_status, status};
@@ -155,7 +154,7 @@ impl Service {
             layout: model.layout.clone().map(Into::into),
             traits: model.traits.clone().map(Into::into),
             recipes,
-            stores_recipes: state.stores_recipes(),
+            stores_recipes: true,
         };
 
         let patient = within(context, ENGINE_TIMEOUT);
@@ -267,12 +266,6 @@ impl Service {
             let refused = |why| status(Reason::Refused, format!("the node at {} {why}", node.advertise));
             match answer.unwrap_or_else(|_| Err(Status::cancelled(""))) {
                 Ok(answer) => return Ok(Some((node, answer.into_inner()))),
-                Err(error) if error.code() == Code::Unimplemented => {
-                    return Err(status(
-                        Reason::Refused,
-                        outdated(format_args!("the node at {}", node.advertise)),
-                    ));
-                }
                 Err(error) if matches!(error.code(), Code::Cancelled | Code::DeadlineExceeded) => {
                     return Err(refused(
                         "did not answer in time: check its connection to Hugging Face, and try again",

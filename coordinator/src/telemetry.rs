@@ -12,7 +12,6 @@ use helixflow_env::Network;
 use helixflow_gateway::telemetry::{DuplicateNode, Telemetry, claimant};
 use helixflow_model::{NodeId, NodeReport, Peer};
 use helixflow_policy::state::{ClusterState, CommandRefusal};
-use helixflow_proto::compatibility::refuse_outdated;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::telemetry_service_server::TelemetryService;
@@ -138,9 +137,6 @@ impl ReportStream {
         let Some(report) = timeout(IDLE_TIMEOUT, self.reports.message()).await.map_err(idle)?? else {
             return Ok(None);
         };
-        if report.process.is_none() {
-            return Err(refuse_outdated(format_args!("{} at {}", NodeId(report.node), report.advertise)));
-        }
 
         let report = NodeReport::try_from(report)?;
         self.check_sender(&report)?;

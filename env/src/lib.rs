@@ -5,10 +5,12 @@
 
 pub mod certificates;
 mod clock;
+pub mod cluster_file;
 pub mod config;
 pub mod consul;
 pub mod disk;
 pub mod exposition;
+pub mod injection;
 pub mod limits;
 pub mod net;
 mod random;

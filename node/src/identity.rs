@@ -75,18 +75,12 @@ fn stored_uuid(env: &Env, data_dir: &Path, bits: impl FnOnce() -> u128) -> Resul
 
 /// Returns a UUID of version 4 (RFC 9562, section 5.4).
 fn format_uuid(random: u128) -> String {
-    let version_and_variant = (random & !(0xf << 76) & !(0b11 << 62)) | (4 << 76) | (0b10 << 62);
-    let digits = format!("{version_and_variant:032x}");
-    let group = |range: std::ops::Range<usize>| digits.get(range).unwrap_or_default();
-    format!("{}-{}-{}-{}-{}", group(0..8), group(8..12), group(12..16), group(16..20), group(20..32))
+    uuid::Builder::from_random_bytes(random.to_be_bytes()).into_uuid().to_string()
 }
 
+/// Whether the text is a UUID in the form that [`format_uuid`] writes.
 fn is_uuid(text: &str) -> bool {
-    let is_dash = |index| matches!(index, 8 | 13 | 18 | 23);
-    text.len() == 36
-        && text.bytes().enumerate().all(|(index, byte)| {
-            if is_dash(index) { byte == b'-' } else { byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte) }
-        })
+    uuid::Uuid::try_parse(text).is_ok_and(|uuid| uuid.to_string() == text)
 }
 
 #[cfg(test)]
@@ -115,6 +109,15 @@ mod tests {
         assert_eq!(uuid("/b", "eu-1", "gpu-1"), first);
         assert_ne!(uuid("/c", "eu-1", "gpu-2"), first);
         assert_ne!(uuid("/d", "us-1", "gpu-1"), first);
+    }
+
+    /// A pod without a volume derives its uuid at every start, so another format would make it a new node.
+    #[test]
+    fn the_bits_of_a_uuid_keep_their_order() {
+        assert_eq!(
+            format_uuid(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef),
+            "01234567-89ab-4def-8123-456789abcdef"
+        );
     }
 
     #[test]

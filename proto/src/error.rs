@@ -86,9 +86,9 @@ pub enum Reason {
     ///
     /// Next step: compare `cluster` and the coordinators' addresses in the configurations.
     WrongCluster,
-    /// The caller and the server have no protocol version in common, the caller sent none, or its release is too old.
+    /// The other process has sent no handshake, or its release is too old.
     ///
-    /// Next step: upgrade the older process, as `docs/operate/upgrading.md` describes.
+    /// Next step: upgrade the cluster with a stop, as `docs/operate/upgrading.md` describes.
     ProtocolMismatch,
     /// The model has no ready replica.
     ///
@@ -158,9 +158,9 @@ pub enum Reason {
     ///
     /// Next step: open a new session.
     SessionExpired,
-    /// A coordinator runs an older version that cannot apply the write.
+    /// The change is new in this release, and a coordinator or a node is not upgraded yet.
     ///
-    /// Next step: finish upgrading the coordinators.
+    /// Next step: upgrade and start the process that the message names, or remove it.
     LevelTooLow,
     /// The deadline has passed.
     ///

@@ -1,6 +1,6 @@
-//! The handshake between processes: every internal call and reply contains cluster, protocol versions and build as metadata.
+//! The handshake between processes: every internal call and reply names the cluster and the release as metadata.
 //!
-//! A process of another cluster, or without a common protocol version, is refused. The metadata needs no connection preface,
+//! A process of another cluster, or of a release before the previous one, is refused. The metadata needs no connection preface,
 //! so gRPC proxies between processes work. It does not authenticate anybody.
 
 mod client;
@@ -8,32 +8,29 @@ mod server;
 
 use std::sync::Arc;
 
-use helixflow_model::ClusterId;
+use helixflow_model::{ClusterId, PREVIOUS_RELEASE};
 use http::HeaderMap;
+use semver::Version;
 
 pub use client::HelloClient;
 pub use server::{HelloLayer, HelloService};
 
-/// The oldest protocol version that this build supports.
-pub const LOWEST_PROTOCOL: u32 = 1;
-/// The newest protocol version that this build supports.
-pub const HIGHEST_PROTOCOL: u32 = 1;
+/// The release of this build.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// The key of the release in the metadata. A coordinator also sends it to clients.
+pub const RELEASE_KEY: &str = "helixflow-build";
 
-const CLUSTER: &str = "helixflow-cluster";
-const PROTOCOL: &str = "helixflow-protocol";
-const BUILD: &str = "helixflow-build";
+const CLUSTER_KEY: &str = "helixflow-cluster";
+/// A key and a value without which 0.1.6 refuses a process.
+const PROTOCOL: (&str, &str) = ("helixflow-protocol", "1-1");
 
 /// The handshake metadata of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The cluster to which it belongs.
     pub cluster: ClusterId,
-    /// The oldest protocol version that it supports.
-    pub lowest: u32,
-    /// The newest one.
-    pub highest: u32,
-    /// Its build, for log messages.
-    pub build: String,
+    /// Its release.
+    pub release: String,
 }
 
 /// A handshake and its metadata, which are made once because every call contains them.
@@ -73,7 +70,7 @@ impl Handshake {
 pub enum HelloMismatch {
     /// The metadata is missing.
     #[error(
-        "the {side} sent no {CLUSTER} and {PROTOCOL} metadata: it is not a process of this cluster, or runs an older build"
+        "the {side} sent no {CLUSTER_KEY} and {RELEASE_KEY} metadata: it is not a process of this cluster"
     )]
     Missing {
         /// `caller` or `server`.
@@ -91,56 +88,58 @@ pub enum HelloMismatch {
         /// The cluster of this process.
         local: ClusterId,
     },
-    /// The processes have no protocol version in common.
-    #[error(
-        "the {side} supports protocol versions {lowest} to {highest} (build {build}), this process {LOWEST_PROTOCOL} to {HIGHEST_PROTOCOL}: upgrade the older of the two"
-    )]
-    IncompatibleProtocol {
-        /// `caller` or `server`.
-        side: &'static str,
-        /// The oldest version of the other process.
-        lowest: u32,
-        /// The newest version of the other process.
-        highest: u32,
-        /// The build of the other process.
-        build: String,
-    },
+    /// The process is too old.
+    #[error(transparent)]
+    Outdated(#[from] OutdatedRelease),
+}
+
+/// A process of a release before the previous one.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the {process} runs HelixFlow {release}, but {RELEASE} works only beside {PREVIOUS_RELEASE} or later: take a backup, stop all \
+     coordinators and nodes, install {RELEASE} on each machine, and start them again"
+)]
+pub struct OutdatedRelease {
+    process: &'static str,
+    release: String,
+}
+
+/// Checks that a process of this release can be in one cluster with this build. A newer process makes the same check of this one.
+pub fn check_release(process: &'static str, release: &str) -> Result<(), OutdatedRelease> {
+    let version = Version::parse(release).ok();
+
+    if version >= Version::parse(PREVIOUS_RELEASE).ok() {
+        Ok(())
+    } else {
+        Err(OutdatedRelease { process, release: release.to_owned() })
+    }
 }
 
 impl Hello {
     /// Returns the handshake of this build, as a process of `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
-        let build = env!("CARGO_PKG_VERSION").to_owned();
-        Self { cluster, lowest: LOWEST_PROTOCOL, highest: HIGHEST_PROTOCOL, build }
+        Self { cluster, release: RELEASE.to_owned() }
     }
 
     /// Writes the handshake into the headers of a call or reply.
     pub fn write(&self, headers: &mut HeaderMap) {
-        let mut put = |name: &'static str, value: String| {
-            if let Ok(value) = http::HeaderValue::from_str(&value) {
+        for (name, value) in [(CLUSTER_KEY, self.cluster.as_str()), (RELEASE_KEY, &self.release), PROTOCOL] {
+            if let Ok(value) = http::HeaderValue::from_str(value) {
                 headers.insert(name, value);
             }
-        };
-
-        put(CLUSTER, self.cluster.to_string());
-        put(PROTOCOL, format!("{}-{}", self.lowest, self.highest));
-        put(BUILD, self.build.clone());
+        }
     }
 
     /// Whether the headers contain a handshake.
     pub fn is_in(headers: &HeaderMap) -> bool {
-        headers.contains_key(CLUSTER) || headers.contains_key(PROTOCOL)
+        headers.contains_key(CLUSTER_KEY)
     }
 
     /// Checks the handshake in the headers of a call or reply; `side` names the other process in the error.
     pub fn check(&self, headers: &HeaderMap, side: &'static str) -> Result<(), HelloMismatch> {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let Some(cluster) = text(CLUSTER) else {
-            return Err(HelloMismatch::Missing { side });
-        };
-        let Some(protocol) = text(PROTOCOL) else {
-            return Err(HelloMismatch::Missing { side });
-        };
+        let cluster = text(CLUSTER_KEY).ok_or(HelloMismatch::Missing { side })?;
+        let release = text(RELEASE_KEY).ok_or(HelloMismatch::Missing { side })?;
 
         if cluster != self.cluster.as_str() {
             return Err(HelloMismatch::WrongCluster {
@@ -150,15 +149,7 @@ impl Hello {
             });
         }
 
-        let versions =
-            protocol.split_once('-').and_then(|(low, high)| Some((low.parse().ok()?, high.parse().ok()?)));
-        let (lowest, highest) = versions.unwrap_or((0, 0));
-        if lowest > self.highest || highest < self.lowest {
-            let build = text(BUILD).unwrap_or("unknown").to_owned();
-            return Err(HelloMismatch::IncompatibleProtocol { side, lowest, highest, build });
-        }
-
-        Ok(())
+        Ok(check_release(side, release)?)
     }
 }
 
@@ -166,7 +157,7 @@ impl From<HelloMismatch> for tonic::Status {
     fn from(mismatch: HelloMismatch) -> Self {
         let reason = match &mismatch {
             HelloMismatch::WrongCluster { .. } => crate::error::Reason::WrongCluster,
-            HelloMismatch::Missing { .. } | HelloMismatch::IncompatibleProtocol { .. } => {
+            HelloMismatch::Missing { .. } | HelloMismatch::Outdated(_) => {
                 crate::error::Reason::ProtocolMismatch
             }
         };
@@ -198,17 +189,27 @@ mod tests {
         );
     }
 
-    #[test]
-    fn processes_need_a_common_protocol_version() {
-        let local = hello("alpha");
+    fn check_caller_of(release: &str) -> Result<(), HelloMismatch> {
         let mut headers = HeaderMap::new();
-        Hello { lowest: 2, highest: 3, ..hello("alpha") }.write(&mut headers);
-        assert!(matches!(
-            local.check(&headers, "server"),
-            Err(HelloMismatch::IncompatibleProtocol { lowest: 2, highest: 3, .. })
-        ));
+        Hello { release: release.to_owned(), ..hello("alpha") }.write(&mut headers);
 
-        headers.insert(PROTOCOL, http::HeaderValue::from_static("nonsense"));
-        assert!(matches!(local.check(&headers, "server"), Err(HelloMismatch::IncompatibleProtocol { .. })));
+        Handshake::new(hello("alpha")).check(&headers, "caller")
+    }
+
+    #[test]
+    fn the_previous_release_and_every_later_one_is_accepted() {
+        for release in [PREVIOUS_RELEASE, RELEASE, "0.10.0", "1.0.0-rc.1"] {
+            assert_eq!(check_caller_of(release), Ok(()), "{release}");
+        }
+    }
+
+    #[test]
+    fn an_earlier_release_is_refused_with_the_steps_of_the_upgrade() {
+        for release in ["0.1.0", "0.1.5", "nonsense"] {
+            let refusal = check_caller_of(release).unwrap_err().to_string();
+
+            assert!(refusal.starts_with(&format!("the caller runs HelixFlow {release}, but")), "{refusal}");
+            assert!(refusal.contains("take a backup, stop all coordinators and nodes, install"), "{refusal}");
+        }
     }
 }

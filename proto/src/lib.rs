@@ -1,7 +1,6 @@
 //! The protocol between processes: generated messages, conversions to the types of `helixflow-model`, and the metadata of
 //! every call. [`hello`] identifies the calling process, [`context`] the request.
 
-pub mod compatibility;
 pub mod context;
 pub mod convert;
 pub mod error;

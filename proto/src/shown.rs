@@ -14,10 +14,6 @@ pub use self::power::ShownPower;
 pub use self::problem::ShownProblem;
 use crate::v1::{self, Consistency, ReplicaPhase};
 
-/// The former name of [`ShownGpu`].
-#[deprecated(note = "use `ShownGpu`")]
-pub type ShownBoard = ShownGpu;
-
 /// The status from one coordinator.
 #[derive(Debug, Serialize)]
 pub struct ShownStatus {
@@ -43,7 +39,7 @@ pub struct ShownStatus {
     pub shortfalls: Vec<String>,
     /// One sentence for each problem except `BackupsOnOneMachine`.
     pub warnings: Vec<String>,
-    /// The most severe first; null from a coordinator before 0.1.6, which has only `violations` and `warnings`.
+    /// The most severe first.
     pub problems: Option<Vec<ShownProblem>>,
 }
 
@@ -80,7 +76,7 @@ pub struct ShownRegion {
 #[derive(Debug, Serialize)]
 pub struct ShownNode {
     pub id: u64,
-    /// The machine's host name; null for a node of an earlier release.
+    /// The machine's host name, once it has registered one.
     pub host: Option<String>,
     pub region: String,
     /// The part of the region that it is in; null if its configuration names none.

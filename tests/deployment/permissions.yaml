@@ -98,7 +98,6 @@
 /helixflow.v1.OperationsService/CheckReplicas: [Operator]
 /helixflow.v1.OperationsService/DescribeHealth: [Coordinator]
 /helixflow.v1.OperationsService/DescribeProcess: [Operator]
-/helixflow.v1.OperationsService/DescribeStorage: [Coordinator]
 /helixflow.v1.OperationsService/FetchWeights: [Operator]
 /helixflow.v1.OperationsService/ForecastCapacity: [Operator]
 /helixflow.v1.OperationsService/KillEngine: [Operator]

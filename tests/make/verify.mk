@@ -147,7 +147,7 @@ verify-quorum: product-tools release ## Answer requests while 50 leaders are kil
 
 verify-streams: export HELIXFLOW_STREAMS ?= 1000
 verify-streams: product-tools release ## Compare 1,000 streams while processes are killed, frozen and stopped, with the same without faults
-	$(PRODUCT_TESTS) streams_survive_lost_processes:: -- --nocapture --test-threads=1
+	$(PRODUCT_TESTS) streams_survive_lost_processes:: -- --include-ignored --nocapture --test-threads=1
 	$(PRODUCT_TESTS) other_streams_keep_their_pace:: -- --ignored --nocapture
 
 verify-failover: product-tools ## Kill and drain llama.cpp under long streams, chats and JSON; roll back a version that fails late
@@ -262,7 +262,7 @@ verify-transformers: product-tools $(BUILD_BINARY) $(TRANSFORMERS)/installed ## 
 	$(PRODUCT_TESTS) engine_agrees_with_transformers:: -- --ignored --nocapture
 	$(TRANSFORMERS)/bin/python tests/scripts/verify_transformers.py $(BINARY)
 
-verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade a cluster under load; expect no failed request: make verify-upgrade FROM=older/helixflow
+verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade a cluster under load; expect no failed request or engine start: make verify-upgrade FROM=older/helixflow
 	$(if $(FROM),,$(error name the binary of the previous release: make verify-upgrade FROM=older/helixflow))
 	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade.py $(FROM) $(BINARY)
 	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade_features.py $(FROM) $(BINARY)

@@ -3,8 +3,12 @@
 import json
 import os
 import re
+import select
+import shutil
+import signal
 import socket
 import subprocess
+import sys
 import time
 import tomllib
 import urllib.request
@@ -15,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 from processes import PATIENCE_SECONDS, free_port, running, wait_until
-from verification import stop
 
 HOST = "127.0.0.1"
 # `init` and `join` derive the other ports of a process from its gRPC port.
@@ -35,6 +38,19 @@ def free_grpc_port() -> int:
             for offset in PORT_OFFSETS:
                 probes.enter_context(socket.socket()).bind((HOST, port + offset))
             return port
+
+
+def has_ended(pidfd: int, within_seconds: float = 0) -> bool:
+    return bool(select.select([pidfd], [], [], within_seconds)[0])
+
+
+def end(pidfd: int, number: signal.Signals) -> None:
+    """Sends a signal to a process that may have ended, and waits until it has."""
+    with suppress(ProcessLookupError):
+        signal.pidfd_send_signal(pidfd, number)
+
+    if not has_ended(pidfd, PATIENCE_SECONDS):
+        raise AssertionError(f"a process has not ended within {PATIENCE_SECONDS:.0f} s after {number.name}")
 
 
 @dataclass
@@ -66,16 +82,50 @@ class Machine:
         found = re.search(r"^helixflow_raft_snapshots_received\S* (\d+)", self.get("/metrics"), re.MULTILINE)
         return int(found[1]) if found else 0
 
+    def install(self) -> Path:
+        """Returns the path of the machine's own copy of its binary, which a reload runs again."""
+        installed = self.folder / str(self) / "helixflow"
+        if not (installed.exists() and installed.samefile(self.binary)):
+            installed.unlink(missing_ok=True)
+            try:
+                installed.hardlink_to(self.binary)
+            except OSError:
+                shutil.copy(self.binary, installed)
+
+        return installed
+
     def start(self) -> None:
-        command: list[str | Path] = [self.binary, self.role, "run", "--config", self.config]
+        command: list[str | Path] = [self.install(), self.role, "run", "--config", self.config]
         self.process = self.lifetime.enter_context(running(command, self.folder / f"{self}.log"))
-        self.lifetime.callback(stop, self.process)
+        self.follow(self.process.pid)
+
+    def follow(self, pid: int) -> None:
+        """Takes this process for the machine's own. After a reload, it is no child of this script."""
+        self.pidfd = os.pidfd_open(pid)
         self.started = time.monotonic()
+
+        self.lifetime.callback(os.close, self.pidfd)
+        self.lifetime.callback(end, self.pidfd, signal.SIGTERM)
+
+    def upgrade(self, binary: Path) -> None:
+        """Does what `helixflow install` does: it reloads a coordinator, and restarts a node without its engines."""
+        self.binary = binary
+
+        if self.role == "coordinator":
+            command: list[str | Path] = [self.install(), "coordinator", "reload", "--config", self.config]
+            output = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=True)
+            self.follow(int(output.stdout.split()[-1]))
+        else:
+            end(self.pidfd, signal.SIGUSR2)
+            self.lifetime.close()
+            self.start()
+
+        self.wait_until_ready()
 
     def wait_until_ready(self) -> None:
         def is_ready() -> bool:
-            if self.process.poll() is not None:
-                raise AssertionError(f"{self} has exited with code {self.process.returncode}: see {self}.log")
+            if has_ended(self.pidfd):
+                raise AssertionError(f"{self} has exited: see {self}.log")
             self.get("/readyz/rejoined" if self.role == "coordinator" else "/readyz")
             return True
 
@@ -83,10 +133,10 @@ class Machine:
 
     def stop(self) -> None:
         """Stops the process, which must not have ended by itself."""
-        code = self.process.poll()
+        had_ended = has_ended(self.pidfd)
         self.lifetime.close()
-        if code is not None:
-            raise AssertionError(f"{self} had exited with code {code}: see {self}.log")
+        if had_ended:
+            raise AssertionError(f"{self} had exited: see {self}.log")
 
 
 class Machines:
@@ -145,6 +195,18 @@ class Machines:
     def all_vote(self) -> bool:
         roles = [member["role"] for member in self.read("coordinator", "list")["members"]]
         return sorted(roles) == ["leader", "voter", "voter"]
+
+    def engines(self) -> set[int]:
+        """Returns the process ids of the cluster's stand-in engines."""
+        found = set()
+
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                program, *arguments = (process / "cmdline").read_bytes().split(b"\0")
+                if program == os.fsencode(sys.executable) and os.fsencode(self.folder) in b" ".join(arguments):
+                    found.add(int(process.name))
+
+        return found
 
     def leader(self) -> int:
         return int(self.read("status", "--confirmed")["leader"])

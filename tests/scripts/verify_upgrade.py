@@ -1,4 +1,4 @@
-"""Upgrades a cluster under load, one process at a time as its guide says, and expects no failed request.
+"""Upgrades a cluster under load as its guide says, and expects no failed request and no start of an engine.
 
     python verify_upgrade.py OLD_HELIXFLOW NEW_HELIXFLOW
 
@@ -170,11 +170,9 @@ class Upgrade:
 
     def replace(self, machine: Machine) -> None:
         with self.step(f"{machine} is upgraded"):
-            machine.stop()
-            machine.binary = self.new
-            machine.start()
-            machine.wait_until_ready()
-            self.cluster.wait_for_replicas(MODEL, 2)
+            machine.upgrade(self.new)
+            for model in (MODEL, *ATTACHED):
+                self.cluster.wait_for_replicas(model, 2)
 
     def lead(self, leader: Machine, mixture: str) -> None:
         with self.step(mixture):
@@ -241,6 +239,7 @@ class Upgrade:
     def roll(self) -> None:
         first, second, third = self.cluster.coordinators
         classes_before = self.numerics_classes()
+        engines = self.cluster.engines()
         with self.step("the old release is backed up"):
             self.cluster.run("cluster", "backup", str(self.cluster.folder / "state.backup"))
         self.replace(first)
@@ -254,6 +253,7 @@ class Upgrade:
         # The first node comes early, so that an old gateway calls a new node too.
         for machine in (self.cluster.nodes[0], third, *self.cluster.nodes[1:]):
             self.replace(machine)
+        report_engines(self.report, engines, self.cluster.engines())
         with self.step("the remaining GPUs are filled"):
             self.fill_gpus()
         moved = len(placed - self.placed())
@@ -284,7 +284,14 @@ class Upgrade:
     def restart(self) -> None:
         cluster, load = self.cluster, self.load
         before = self.state(cluster.coordinators[0])
-        for step in (Machine.stop, Machine.start, Machine.wait_until_ready):
+        for machine in cluster.all:
+            machine.stop()
+
+        # The guards are still those of the old release.
+        left = len(cluster.engines())
+        self.report.add("the new nodes stop the adopted engines", f"{left} are left", left == 0)
+
+        for step in (Machine.start, Machine.wait_until_ready):
             for machine in cluster.all:
                 step(machine)
         states = [self.state(coordinator) for coordinator in cluster.coordinators]
@@ -303,6 +310,11 @@ class Upgrade:
         for key, model in zip(keys, itertools.cycle(model for model in self.models if model not in ATTACHED)):
             load.generate(model, key=key)
         self.report.add("keys are valid, and all models answer as before", f"{len(keys)} requests", True)
+
+
+def report_engines(report: Report, before: set[int], after: set[int]) -> None:
+    result = f"{len(before & after)} of {len(before)} kept, {len(after - before)} started"
+    report.add("every engine has kept running", result, bool(before) and after == before)
 
 
 def node_tables(folder: Path) -> str:

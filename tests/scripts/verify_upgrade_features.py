@@ -20,7 +20,7 @@ from processes import wait_until
 from tiny_model import write_tiny_model
 from tiny_safetensors import write_tiny_adapter
 from verification import Report
-from verify_upgrade import REQUESTS_PER_STEP, SHOWN_FAILURES, verify_upgrade
+from verify_upgrade import REQUESTS_PER_STEP, SHOWN_FAILURES, report_engines, verify_upgrade
 
 NODES = 4
 TOKENS = 24
@@ -119,10 +119,7 @@ class Upgrade:
 
     def replace(self, machine: Machine) -> None:
         sent, failed = self.sent.total(), len(self.failures)
-        machine.stop()
-        machine.binary = self.new
-        machine.start()
-        machine.wait_until_ready()
+        machine.upgrade(self.new)
         self.wait_for_replicas()
         before, transfers = self.sent.copy(), self.transfers()
         wait_until(
@@ -135,10 +132,12 @@ class Upgrade:
 
     def roll(self) -> None:
         first, second, third = self.cluster.coordinators
+        engines = self.cluster.engines()
         with self.load():
             # The first node comes early, so that an old gateway calls a new node too.
             for machine in (first, second, self.cluster.nodes[0], third, *self.cluster.nodes[1:]):
                 self.replace(machine)
+        report_engines(self.report, engines, self.cluster.engines())
         counts = ", ".join(f"{count} to {model}" for model, count in self.sent.items())
         self.report.add("all requests", f"{counts}; {len(self.failures)} failed", not self.failures)
         for failure in self.failures[:SHOWN_FAILURES]:

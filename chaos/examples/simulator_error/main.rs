@@ -158,7 +158,7 @@ fn report(measured: [f64; 3], simulated: [f64; 3], output: Option<&Path>) -> Out
     }
 
     if let Some(path) = output {
-        let machine = helixflow_chaos::heat::Machine::here(&helixflow_env::disk::RealDisk);
+        let machine = helixflow_chaos::heat::Machine::here();
         let bench = serde_json::json!({ "bench": "simulator", "machine": machine, "rows": rows });
         std::fs::write(path, serde_json::to_string_pretty(&bench)?)?;
     }

@@ -21,7 +21,7 @@ mod user;
 
 use std::time::Duration;
 
-use helixflow_model::{InvalidName, ModelId, ReplicaId};
+use helixflow_model::{InvalidName, ModelId, ReplicaId, quantile};
 use helixflow_policy::capacity::{AnsweredPrompt, CacheCapacity, PromptTraffic, TrafficSpan};
 use helixflow_policy::routing::{InFlight, KnownPrefix, PrefixMemory};
 
@@ -135,8 +135,7 @@ pub struct AgentOutcome {
 impl AgentOutcome {
     /// Returns the wait that this percentage of the requests has not exceeded.
     pub fn wait_percentile(&self, percent: usize) -> Duration {
-        let rank = (self.waits.len() * percent).div_ceil(100);
-        self.waits.get(rank.saturating_sub(1)).copied().unwrap_or_default()
+        quantile(&self.waits, percent as f64 / 100.0).unwrap_or_default()
     }
 }
 

@@ -1,54 +1,50 @@
-//! A histogram of times with buckets 1 % apart: quantiles of many millions of values in little memory.
+//! A histogram of times: quantiles of many millions of values in little memory.
 
-/// Lower bound of the first bucket, in seconds.
-const LEAST: f64 = 0.001;
-/// Ratio of the bounds of adjacent buckets.
-const RATIO: f64 = 1.01;
-/// Number of buckets: up to about a quarter of an hour.
-const BUCKETS: usize = 1400;
+use std::fmt;
 
-/// The number of times in each bucket.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Histogram {
-    counts: Vec<u64>,
-    total: u64,
-}
+use sketches_ddsketch::{Config, DDSketch};
+
+/// The relative error of a quantile. The studies compare policies whose times differ by a few per cent.
+const ACCURACY: f64 = 0.001;
+/// Enough for times from a millisecond to a day.
+const MAX_BUCKETS: u32 = 10_000;
+const MIN_SECONDS: f64 = 1e-9;
+
+/// A sketch that can be printed and compared, as the outcomes of simulations are.
+#[derive(Clone)]
+pub struct Histogram(DDSketch);
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self { counts: vec![0; BUCKETS], total: 0 }
+        Self(DDSketch::new(Config::new(ACCURACY, MAX_BUCKETS, MIN_SECONDS)))
     }
 }
 
 impl Histogram {
     pub(crate) fn add(&mut self, seconds: f64) {
-        let bucket = libm::log(seconds.max(LEAST) / LEAST) / libm::log(RATIO);
-        if let Some(count) = self.counts.get_mut((bucket as usize).min(BUCKETS - 1)) {
-            *count += 1;
-            self.total += 1;
-        }
+        self.0.add(seconds);
     }
 
     /// The number of times.
     pub fn count(&self) -> u64 {
-        self.total
+        self.0.count() as u64
     }
 
-    /// The quantile in seconds, accurate to 1 %; `None` for an empty histogram. Within a bucket, times are assumed to
-    /// be distributed evenly.
+    /// The quantile in seconds; `None` for an empty histogram.
     pub fn quantile(&self, share: f64) -> Option<f64> {
-        let target = share * self.total as f64;
-        let mut below = 0.0;
-        for (bucket, count) in self.counts.iter().enumerate().filter(|(_, count)| **count > 0) {
-            let count = *count as f64;
-            if below + count >= target {
-                let within = ((target - below) / count).clamp(0.0, 1.0);
-                return Some(LEAST * libm::exp((bucket as f64 + within) * libm::log(RATIO)));
-            }
-            below += count;
-        }
+        self.0.quantile(share).ok()?
+    }
+}
 
-        None
+impl fmt::Debug for Histogram {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Histogram").field("count", &self.0.count()).field("sum", &self.0.sum()).finish()
+    }
+}
+
+impl PartialEq for Histogram {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.count() == other.0.count() && self.0.sum() == other.0.sum()
     }
 }
 

@@ -5,10 +5,10 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use helixflow_env::config::ConfigError;
+use helixflow_env::injection::{InjectedFaults, LinkFaults};
 use serde::Deserialize;
 
 use super::{FaultTarget, Member};
-use crate::injection::{InjectedFaults, LinkFaults};
 
 /// No time in a file is longer: a day.
 pub(super) const MAX_SECONDS: f64 = 86_400.0;

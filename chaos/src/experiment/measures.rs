@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_linearizability::RegisterAction;
+use helixflow_model::quantile;
 use serde::{Deserialize, Serialize};
 
 use super::recording::{NodeSample, Recording, Sample};
@@ -160,9 +161,7 @@ fn during_faults(Recording { requests, faults, .. }: &Recording) -> impl Iterato
 fn percentile_ms(times: impl Iterator<Item = Duration>, percent: usize) -> f64 {
     let mut times: Vec<Duration> = times.collect();
     times.sort_unstable();
-    times
-        .get((times.len() * percent).div_ceil(100).saturating_sub(1))
-        .map_or(0.0, |time| time.as_millis() as f64)
+    quantile(&times, percent as f64 / 100.0).map_or(0.0, |time| time.as_millis() as f64)
 }
 
 fn first_token(request: &RequestRecord) -> Duration {

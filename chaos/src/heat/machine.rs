@@ -1,12 +1,9 @@
 //! The hardware that a benchmark ran on. The host's name is left out.
 
-use std::path::Path;
-
-use helixflow_env::Disk;
+use procfs::{CpuInfo, Current, LoadAverage, Meminfo};
 use serde::Serialize;
 
-/// Kibibytes per gibibyte.
-const KIB_PER_GIB: f64 = (1 << 20) as f64;
+const BYTES_PER_GIB: f64 = (1 << 30) as f64;
 
 /// The machine of a benchmark. Unknown values are empty or 0.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -26,30 +23,19 @@ pub struct Machine {
 impl Machine {
     /// Describes this machine.
     #[must_use]
-    pub fn here(disk: &dyn Disk) -> Self {
-        let read = |path: &str| {
-            let bytes = disk.read(Path::new(path)).unwrap_or_default();
-            String::from_utf8_lossy(&bytes).trim().to_owned()
-        };
+    pub fn here() -> Self {
+        let cpu = CpuInfo::current().ok().and_then(|info| Some(info.model_name(0)?.to_owned()));
+        let memory_bytes = Meminfo::current().map_or(0, |memory| memory.mem_total);
 
-        let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
-        let kib: f64 = memory.trim_end_matches("kB").trim().parse().unwrap_or_default();
-        let load = read("/proc/loadavg");
         Self {
-            cpu: field(&read("/proc/cpuinfo"), "model name")
-                .unwrap_or_else(|| std::env::consts::ARCH.to_owned()),
+            cpu: cpu.unwrap_or_else(|| std::env::consts::ARCH.to_owned()),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
-            memory_gib: (kib / KIB_PER_GIB * 10.0).round() / 10.0,
-            kernel: read("/proc/sys/kernel/osrelease"),
-            load_before: load.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or_default(),
+            memory_gib: (memory_bytes as f64 / BYTES_PER_GIB * 10.0).round() / 10.0,
+            kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
+            load_before: LoadAverage::current()
+                .map_or(0.0, |load| (f64::from(load.one) * 100.0).round() / 100.0),
         }
     }
-}
-
-/// The first value with this name in lines of `name : value`.
-fn field(text: &str, name: &str) -> Option<String> {
-    let mut fields = text.lines().filter_map(|line| line.split_once(':'));
-    fields.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim().to_owned())
 }
 
 #[cfg(test)]
@@ -58,7 +44,7 @@ mod tests {
 
     #[test]
     fn the_current_machine_is_described() {
-        let machine = Machine::here(&helixflow_env::disk::RealDisk);
+        let machine = Machine::here();
         assert!(machine.cores > 0 && machine.memory_gib > 0.0 && !machine.kernel.is_empty());
     }
 }

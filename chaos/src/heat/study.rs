@@ -1,6 +1,5 @@
 //! Runs the study: chooses the static caps, simulates every policy with the same requests, and evaluates the results.
 
-use helixflow_env::Disk;
 use helixflow_model::InvalidName;
 use helixflow_simulator::{FleetOutcome, Policy, Scenario, Setting, Span, run};
 use serde::Serialize;
@@ -118,11 +117,10 @@ struct Job<'a> {
 /// When a scenario does not exist or cannot be simulated.
 pub fn study(
     options: &Options,
-    disk: &dyn Disk,
     on_progress: &mut dyn FnMut(ExperimentProgress),
 ) -> Result<Study, StudyError> {
     let Options { seeds, scale, threads, .. } = *options;
-    let machine = Machine::here(disk);
+    let machine = Machine::here();
     let start = Instant::now();
     let mut plans = Vec::new();
     for name in &options.scenarios {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster_file::ProcessRecord;
+use helixflow_env::cluster_file::ProcessRecord;
+
 use crate::load::{CompleteAnswer, RequestRecord};
 use crate::target::Snapshot;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::cluster_file::ProcessRecord;
+use helixflow_env::cluster_file::ProcessRecord;
+
 use crate::load::{Prompt, prompts};
 
 /// Prompts of an experiment; each is answered once before any fault, which takes time.
@@ -62,8 +63,8 @@ pub fn kill_each(processes: &[ProcessRecord], rounds: u16, clients: u16, seed: u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_file::ProcessRole;
     use crate::kill_each::invariants::sample;
+    use helixflow_env::cluster_file::ProcessRole;
 
     #[test]
     fn each_round_kills_every_process_and_the_next_one_in_the_opposite_order() {

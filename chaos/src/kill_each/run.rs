@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use helixflow_client::{Client, ClientOptions};
+use helixflow_env::cluster_file::{ProcessRecord, ProcessRole};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::ExperimentProgress;
-use crate::cluster_file::{ProcessRecord, ProcessRole};
 use crate::error::ChaosError;
 use crate::kill_each::history::{History, Kill, Recovery};
 use crate::kill_each::plan::{DEADLINE, ExperimentPlan, RECOVERY_BOUND, Step};

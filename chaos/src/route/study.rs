@@ -147,6 +147,5 @@ fn times(balancer: Balancer, outcome: RouteOutcome) -> PolicyTimes {
 
 /// The quantile of sorted times; `None` if it is that of a refused request.
 fn quantile(sorted: &[f64], share: f64) -> Option<f64> {
-    let index = (sorted.len().saturating_sub(1) as f64 * share) as usize;
-    sorted.get(index).copied().filter(|time| time.is_finite())
+    helixflow_model::quantile(sorted, share).filter(|time| time.is_finite())
 }

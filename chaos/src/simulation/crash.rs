@@ -10,13 +10,12 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use helixflow_env::injection::{FaultyDisk, InjectedFaults};
 use helixflow_env::net::{Connection, Listener};
 use helixflow_env::{Env, Network};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-
-use crate::injection::{FaultyDisk, InjectedFaults};
 
 /// The process crashes when this is dropped.
 pub(super) struct CrashGuard {

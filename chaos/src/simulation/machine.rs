@@ -11,6 +11,7 @@ use helixflow_coordinator::raft::Handle;
 use helixflow_coordinator::{CoordinatorConfig, CoordinatorServer};
 use helixflow_env::Env;
 use helixflow_env::disk::MemoryDisk;
+use helixflow_env::injection::{InjectedFaults, inject};
 use helixflow_model::{Fence, ReplicaId, RequestId};
 use helixflow_policy::state::{Command, Move, MoveReason, Replica};
 use helixflow_proto::context::CallContext;
@@ -30,7 +31,6 @@ use super::states::StateChecker;
 use super::webhooks::{Inbox, notifications};
 use super::{PlantedBug, node};
 use crate::experiment::Member;
-use crate::injection::{InjectedFaults, inject};
 
 pub(super) const CLUSTER: &str = "simulated";
 /// The pause before a process is started again, and before an operator repeats a command.

@@ -10,6 +10,8 @@ use std::time::Duration;
 use helixflow_client::{Client, ClientOptions};
 use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
+use helixflow_env::cluster_file::{ProcessRecord, ProcessRole};
+use helixflow_env::injection::{FAULT_FILE, InjectedFaults};
 use helixflow_model::Role;
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -22,11 +24,9 @@ use super::power_cut::set_power_cuts;
 use super::pressure::{Pressure, available_mib};
 use super::{LocalCluster, firewall, is_loopback};
 use crate::ChaosError;
-use crate::cluster_file::{ProcessRecord, ProcessRole};
 use crate::experiment::{
     self, ActiveFault, Experiment, FaultKind, FaultTarget, Member, RunResult, TENANT, Testbed, injected,
 };
-use crate::injection::{FAULT_FILE, InjectedFaults};
 
 /// Time limit of a call that changes a fault.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -187,7 +187,7 @@ impl LocalTestbed {
             FaultKind::Corrupt { .. } if !self.is_encrypted => {
                 Some("could damage the data of a cluster without TLS: use one with certificates")
             }
-            FaultKind::MemoryPressure { mib } if available_mib(disk) < Some(mib.into()) => {
+            FaultKind::MemoryPressure { mib } if available_mib() < Some(mib.into()) => {
                 Some("is more than this machine has available: give less")
             }
             _ => None,

@@ -8,12 +8,12 @@ use std::io;
 use std::mem::take;
 use std::time::Duration;
 
+use helixflow_env::injection::{InjectedFaults, source_address};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::ChaosError;
 use crate::experiment::Member;
-use crate::injection::{InjectedFaults, source_address};
 
 /// Time limit of `nft` and `ip`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,7 +80,7 @@ async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, ChaosError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::injection::LinkFaults;
+    use helixflow_env::injection::LinkFaults;
 
     #[test]
     fn rules_name_only_the_connections_of_a_member_and_leave_other_faults_to_the_proxy() {

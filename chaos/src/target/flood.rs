@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
+use helixflow_env::cluster_file::ProcessRecord;
 use helixflow_env::net::grpc::{ChannelOptions, dial};
 use helixflow_model::RequestId;
 use helixflow_proto::context::{CallContext, Priority, RESUMES, attach};
@@ -33,7 +34,6 @@ use tower::ServiceExt;
 
 use super::faults::CALL_TIMEOUT;
 use crate::ChaosError;
-use crate::cluster_file::ProcessRecord;
 use crate::experiment::FLOOD_TENANT;
 
 /// The pause of a client between two calls. Without it, the flood would measure this machine's CPU.

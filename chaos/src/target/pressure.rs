@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
 
-use helixflow_env::Disk;
 use parking_lot::Mutex;
+use procfs::{Current, Meminfo};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::experiment::FaultKind;
@@ -47,8 +47,6 @@ impl Pressure {
 }
 
 /// The memory that the machine can give without killing a process.
-pub(super) fn available_mib(disk: &dyn Disk) -> Option<u64> {
-    let text = String::from_utf8(disk.read("/proc/meminfo".as_ref()).ok()?).ok()?;
-    let kib = text.lines().find_map(|line| line.strip_prefix("MemAvailable:")?.split_whitespace().next())?;
-    Some(kib.parse::<u64>().ok()? >> 10)
+pub(super) fn available_mib() -> Option<u64> {
+    Some(Meminfo::current().ok()?.mem_available? >> 20)
 }

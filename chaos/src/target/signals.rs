@@ -7,12 +7,13 @@ use std::fs::canonicalize;
 use std::path::{Path, PathBuf};
 
 use helixflow_env::Disk;
+use helixflow_env::cluster_file::{ProcessRecord, ProcessRole};
+use procfs::process::{LimitValue, Process, all_processes};
 use rustix::fd::OwnedFd;
 use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, getrlimit, pidfd_open, pidfd_send_signal, prlimit,
 };
 
-use crate::cluster_file::{ProcessRecord, ProcessRole};
 use crate::error::ChaosError;
 use crate::target::LocalCluster;
 
@@ -25,13 +26,11 @@ impl LocalCluster {
     /// Sends a signal to the attached engines of a node, and returns their number. They are the children of the node's guards.
     pub(super) fn signal_engines(&self, node: &ProcessRecord, signal: Signal) -> Result<usize, ChaosError> {
         open_verified(self, node)?;
-        let disk = self.env().disk.as_ref();
-        let processes = disk.list(Path::new("/proc")).unwrap_or_default();
-        let ids = processes.iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
+        let ids = all_processes().into_iter().flatten().flatten().map(|process| process.pid);
 
-        let is_engine = |id| parent(disk, id).and_then(|guard| parent(disk, guard)) == Some(node.pid);
-        let send = |id: u32| {
-            let pidfd = pidfd_open(Pid::from_raw(i32::try_from(id).ok()?)?, PidfdFlags::empty()).ok()?;
+        let is_engine = |id| parent(id).and_then(parent) == Some(node.pid.cast_signed());
+        let send = |id: i32| {
+            let pidfd = pidfd_open(Pid::from_raw(id)?, PidfdFlags::empty()).ok()?;
             is_engine(id).then(|| pidfd_send_signal(pidfd, signal))?.ok()
         };
         Ok(ids.filter_map(send).count())
@@ -44,11 +43,12 @@ impl LocalCluster {
         is_exhausted: bool,
     ) -> Result<(), ChaosError> {
         open_verified(self, process)?;
-        let limits = self.env().disk.read(Path::new(&format!("/proc/{}/limits", process.pid)));
-        let limits = String::from_utf8_lossy(&limits.unwrap_or_default()).into_owned();
-        let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-        let maximum = line.and_then(|line| line.split_whitespace().nth(1)?.parse().ok());
-        let maximum = maximum.or(getrlimit(Resource::Nofile).maximum);
+        let limits = Process::new(process.pid.cast_signed()).and_then(|process| process.limits());
+        let maximum = match limits.map(|limits| limits.max_open_files.hard_limit) {
+            Ok(LimitValue::Value(files)) => Some(files),
+            Ok(LimitValue::Unlimited) | Err(_) => getrlimit(Resource::Nofile).maximum,
+        };
+
         let limit = Rlimit { current: if is_exhausted { Some(0) } else { maximum }, maximum };
         let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
         prlimit(pid, Resource::Nofile, limit).map(drop).map_err(|errno| refused(process, errno))
@@ -59,9 +59,8 @@ fn refused(process: &ProcessRecord, errno: rustix::io::Errno) -> ChaosError {
     ChaosError::Fault { id: process.id.clone(), source: errno.into() }
 }
 
-fn parent(disk: &dyn Disk, pid: u32) -> Option<u32> {
-    let status = disk.read(Path::new(&format!("/proc/{pid}/status"))).ok()?;
-    String::from_utf8_lossy(&status).lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
+fn parent(pid: i32) -> Option<i32> {
+    Some(Process::new(pid).ok()?.stat().ok()?.ppid)
 }
 
 /// Opens a pidfd of the recorded process and checks that it is the process that the record means.

@@ -17,8 +17,7 @@ fn small() -> Study {
     };
 
     let mut done = Vec::new();
-    let study =
-        study(&options, &RealDisk, &mut |progress| done.push((progress.done, progress.steps))).unwrap();
+    let study = study(&options, &mut |progress| done.push((progress.done, progress.steps))).unwrap();
     assert!(done.iter().any(|(done, steps)| done == steps && *steps == 4 * 2 * 7), "{:?}", done.last());
 
     study

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use helixflow_model::TenantId;
 use helixflow_proto::v1::{CreateSignInLinkRequest, PersonSummary};
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::context::http_api::parse_url;
 use crate::output::{revocation, terminal};
@@ -62,9 +61,7 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
                 role: role.clone(),
             };
 
-            let link = connection
-                .wait(connection.client.create_sign_in_link(request))
-                .map_err(with_upgrade_advice)?;
+            let link = connection.wait(connection.client.create_sign_in_link(request))?;
 
             if invites_admin {
                 terminal::message(
@@ -79,7 +76,7 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
         }
         Some(Command::List { json, target }) => {
             let connection = target.open()?;
-            list(connection.wait(connection.client.people()).map_err(with_upgrade_advice)?, json)?;
+            list(connection.wait(connection.client.people())?, json)?;
         }
         Some(Command::Revoke { name, target }) => revoke(&name, &target)?,
     }
@@ -90,7 +87,7 @@ pub(crate) fn run(Args { command, name, tenant, role, url, target }: Args) -> an
 fn revoke(name: &str, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
     let revoked = connection.wait(connection.client.revoke_person_with_report(name.to_owned()));
-    let report = revoked.map_err(with_upgrade_advice)?;
+    let report = revoked?;
 
     terminal::line(format_args!("{name} is signed out, and has no keys any more"))?;
     let Some(report) = report else { return Ok(()) };

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 use tonic::Code;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::subject::Subject;
 use crate::output::{terminal, time};
@@ -56,10 +55,7 @@ impl Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let connection = args.target.open()?;
-    let first = connection.wait(connection.client.events(0)).map_err(with_upgrade_advice)?;
-    if !first.recording {
-        terminal::message("helixflow: no events are recorded until all coordinators are upgraded");
-    }
+    let first = connection.wait(connection.client.events(0))?;
 
     if !args.follow {
         print_all(&first.events.iter().filter(|event| args.selects(event)).collect::<Vec<_>>(), args.json)?;

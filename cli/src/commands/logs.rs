@@ -6,7 +6,6 @@ use helixflow_proto::v1::{LogBatch, ReadLogsRequest};
 use regex::Regex;
 use serde_json::json;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::context::subject::{Subject, parse_node};
 use crate::output::terminal;
@@ -50,7 +49,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let sequences = Regex::new(ESCAPE_SEQUENCE)?;
     let request =
         ReadLogsRequest { model, node, tail: args.tail, follow: args.follow, before_requests: false };
-    let mut logs = connection.wait(connection.client.logs(request)).map_err(with_upgrade_advice)?;
+    let mut logs = connection.wait(connection.client.logs(request))?;
     let mut code = ExitCode::SUCCESS;
 
     while let Some(LogBatch { node, file, lines, warning, .. }) = connection.wait(logs.next())? {

@@ -6,7 +6,6 @@ use anyhow::ensure;
 use helixflow_proto::v1::NotificationResult;
 use serde_json::json;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
 
@@ -28,7 +27,7 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     let Command::Test { json, target } = command;
     let connection = target.open()?;
-    let answer = connection.wait(connection.client.test_notifications()).map_err(with_upgrade_advice)?;
+    let answer = connection.wait(connection.client.test_notifications())?;
 
     ensure!(
         !answer.results.is_empty(),

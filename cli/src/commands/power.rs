@@ -10,7 +10,6 @@ use helixflow_proto::shown::ShownPower;
 use helixflow_proto::v1::StatusResponse;
 use serde::{Deserialize, Serialize};
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
 
@@ -124,9 +123,7 @@ fn change(scope: &str, watts: u32, target: &Target) -> anyhow::Result<()> {
     );
 
     check_scope(&status, scope)?;
-    connection
-        .wait(connection.client.set_power_budgets([(scope.to_owned(), watts)].into()))
-        .map_err(with_upgrade_advice)?;
+    connection.wait(connection.client.set_power_budgets([(scope.to_owned(), watts)].into()))?;
     terminal::line(describe(scope, watts))?;
     Ok(())
 }

@@ -10,7 +10,6 @@ use helixflow_model::Recipe;
 use helixflow_node::{SHIPPED_RECIPES, shipped_recipes};
 use serde_json::json;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
 
@@ -62,7 +61,7 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
 
 fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
-    let listed = connection.wait(connection.client.recipes_with_warnings()).map_err(with_upgrade_advice)?;
+    let listed = connection.wait(connection.client.recipes_with_warnings())?;
     print_warnings(&listed.warnings);
 
     let added = listed.recipes;
@@ -86,7 +85,7 @@ fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
 
 fn show(name: &str, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
-    let added = connection.wait(connection.client.recipes()).map_err(with_upgrade_advice)?.remove(name);
+    let added = connection.wait(connection.client.recipes())?.remove(name);
     match added {
         Some(recipe) => terminal::write(toml::to_string(&Recipe::from(recipe))?),
         None => terminal::write(
@@ -111,7 +110,7 @@ fn add(file: &Path, name: Option<&str>, target: &Target) -> anyhow::Result<()> {
 
     let connection = target.open()?;
     let answer = connection.wait(connection.client.set_recipe_with_warnings(name, Some(recipe.into())));
-    let answer = answer.map_err(with_upgrade_advice)?;
+    let answer = answer?;
 
     print_warnings(&[answer.warnings, dropped].concat());
     if !answer.has_changed {
@@ -160,7 +159,7 @@ fn print_warnings(warnings: &[String]) {
 
 fn remove(name: &str, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
-    if connection.wait(connection.client.set_recipe(name, None)).map_err(with_upgrade_advice)? {
+    if connection.wait(connection.client.set_recipe(name, None))? {
         return terminal::line(format_args!(
             "recipe {name} is removed; models that are deployed keep it until their next rollout"
         ));

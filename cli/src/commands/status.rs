@@ -73,9 +73,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Fails with the names of the problems of this severity or a higher one.
 fn check(status: &ShownStatus, severity: CheckedSeverity) -> anyhow::Result<()> {
-    let problems = status.problems.as_ref().with_context(|| {
-        format!("coordinator-{} does not list problems: upgrade it to 0.1.6 or later", status.coordinator)
-    })?;
+    let problems = status
+        .problems
+        .as_ref()
+        .with_context(|| format!("coordinator-{} does not list problems: upgrade it", status.coordinator))?;
 
     let is_serious = |problem: &&ShownProblem| {
         problem.severity == "critical"

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use zip::ZipWriter;
 use zip::write::SimpleFileOptions;
 
-use crate::commands::deployment::{self, with_upgrade_advice};
+use crate::commands::deployment::{self};
 use crate::commands::events;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::reports;
@@ -82,7 +82,7 @@ fn add_file(archive: &mut ZipWriter<Cursor<Vec<u8>>>, path: &str, text: &str) ->
 }
 
 async fn call<T>(work: impl Future<Output = Result<T, ClientError>>) -> anyhow::Result<T> {
-    timeout(CALL_TIMEOUT, work).await.context("there was no answer")?.map_err(with_upgrade_advice)
+    Ok(timeout(CALL_TIMEOUT, work).await.context("there was no answer")??)
 }
 
 impl Bundle {
@@ -108,24 +108,20 @@ impl Bundle {
         }
     }
 
-    fn add_logs(&mut self, node: &str, batches: anyhow::Result<Vec<LogBatch>>, is_full: bool) {
+    fn add_logs(&mut self, node: &str, batches: anyhow::Result<Vec<LogBatch>>) {
         let what = format!("the engine logs of {node}");
         for LogBatch { file, lines, warning, is_before_requests, .. } in
             self.found(&what, batches).unwrap_or_default()
         {
             if !warning.is_empty() {
                 self.missing.push(format!("{what}: {warning}"));
-            } else if is_full || is_before_requests {
+            } else {
                 let (folder, description) = match is_before_requests {
                     true => ("starts", "the engine's last two starts, each up to its first request"),
                     false => ("logs", "the end of the engine's log, which may quote prompts"),
                 };
                 let path = format!("{folder}/{node}/{}", file.replace(['/', '\\'], "_"));
                 self.files.insert(path, (description, mask_text(&(lines.join("\n") + "\n"))));
-            } else {
-                self.missing.push(format!(
-                    "{what}: before release 0.1.5, a log cannot be ended at the first request"
-                ));
             }
         }
     }
@@ -199,7 +195,7 @@ impl Bundle {
         while let Some((node, description, batches)) = nodes.next().await {
             answering.extend(description.is_ok().then_some(node));
             self.add_process(&format!("node-{node}"), description);
-            self.add_logs(&format!("node-{node}"), batches, args.full_logs);
+            self.add_logs(&format!("node-{node}"), batches);
         }
 
         for node in status.nodes.iter().filter(|node| answering.contains(&node.id)) {
@@ -331,21 +327,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_of_a_node_that_cannot_end_it_is_left_out() {
-        let batch = LogBatch {
-            file: "../a.log".to_owned(),
-            lines: vec!["a prompt".to_owned()],
-            ..Default::default()
-        };
+    fn the_name_of_a_log_cannot_leave_its_folder() {
+        let batch = LogBatch { file: "../a.log".to_owned(), ..Default::default() };
 
         let mut bundle = Bundle::default();
-        bundle.add_logs("node-1", Ok(vec![batch.clone()]), false);
-        assert!(
-            bundle.files.is_empty()
-                && bundle.contents(false).contains("not included: the engine logs of node-1")
-        );
+        bundle.add_logs("node-1", Ok(vec![batch]));
 
-        bundle.add_logs("node-1", Ok(vec![batch]), true);
         assert_eq!(Vec::from_iter(bundle.files.keys()), ["logs/node-1/.._a.log"]);
     }
 }

@@ -19,9 +19,9 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use clap::ValueHint;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use helixflow_chaos::cluster_file::ClusterFile;
 use helixflow_coordinator::CorsConfig;
 use helixflow_env::Env;
+use helixflow_env::cluster_file::ClusterFile;
 use helixflow_env::disk::Lock;
 use helixflow_env::net::Tls;
 use helixflow_model::{Bytes, Quantization, Region};
@@ -103,7 +103,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_only_gpus: Option<bool>,
     /// GPU to simulate on nodes without one: h100, a100, l4 or mi300x [default: h100]
-    #[arg(long, alias = "board", value_name = "PRODUCT")]
+    #[arg(long, value_name = "PRODUCT")]
     gpu: Option<String>,
     /// Number of simulated GPUs in each node without a GPU [default: the previous value, initially 1]
     #[arg(long, value_name = "N")]

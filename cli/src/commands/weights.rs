@@ -8,7 +8,6 @@ use helixflow_proto::v1::{NodeWeights, PrefetchPhase, StoredWeights, WeightsRequ
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::context::subject::parse_node;
 use crate::output::{progress, terminal};
@@ -101,9 +100,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::List { model, scope } => {
             let connection = scope.target.open()?;
-            let nodes = connection
-                .wait(connection.client.list_weights(scope.request(model)))
-                .map_err(with_upgrade_advice)?;
+            let nodes = connection.wait(connection.client.list_weights(scope.request(model)))?;
 
             if !scope.json {
                 let rows =
@@ -123,8 +120,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Prune { model, all, scope } => {
             let connection = scope.target.open()?;
             let request = WeightsRequest { all, ..scope.request(model) };
-            let nodes =
-                connection.wait(connection.client.prune_weights(request)).map_err(with_upgrade_advice)?;
+            let nodes = connection.wait(connection.client.prune_weights(request))?;
             scope.print(&nodes, |node| format!("{} deleted, {}", Bytes(node.freed_bytes), space(node)))
         }
     }
@@ -134,7 +130,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 fn fetch(scope: &Scope, model: &str, waits: bool) -> anyhow::Result<Vec<NodeWeights>> {
     let connection = scope.target.open()?;
     let request = scope.request(Some(model.to_owned()));
-    let started = connection.wait(connection.client.fetch_weights(request)).map_err(with_upgrade_advice)?;
+    let started = connection.wait(connection.client.fetch_weights(request))?;
     let weights = started.iter().find_map(|node| node.prefetches.first()).map(|prefetch| prefetch.weights);
     let (running, mut ended): (Vec<_>, Vec<_>) =
         started.into_iter().partition(|node| waits && node.error.is_empty());

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::ValueHint;
-use helixflow_chaos::cluster_file::{ClusterFile, ClusterFileError};
+use helixflow_env::cluster_file::{ClusterFile, ClusterFileError};
 use helixflow_env::config::expand_path;
 use helixflow_env::{Disk, Env};
 

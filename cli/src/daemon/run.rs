@@ -6,10 +6,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::ValueHint;
-use helixflow_chaos::injection::{FAULT_FILE, follow_file};
 use helixflow_coordinator::{CoordinatorConfig, OwnCommand};
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
+use helixflow_env::injection::{FAULT_FILE, follow_file};
 use helixflow_env::runtime::DedicatedRuntime;
 use helixflow_env::secrets::masked_config;
 use helixflow_node::NodeConfig;

@@ -15,25 +15,16 @@ pub(crate) struct Notice {
 
 /// Returns the problems, the most severe first, and then the shortfalls that no problem names.
 pub(crate) fn notices(status: &ShownStatus) -> Vec<Notice> {
-    let plain = |label: &str, text: &String, is_urgent: bool| Notice {
-        is_urgent,
-        headline: format!("{label}: {text}"),
-        details: None,
-    };
-
-    let mut notices = Vec::new();
-    match &status.problems {
-        Some(problems) => notices.extend(problems.iter().map(notice)),
-        // A coordinator before 0.1.6 has only sentences.
-        None => {
-            notices.extend(status.violations.iter().map(|text| plain("violation", text, true)));
-            notices.extend(status.warnings.iter().map(|text| plain("warning", text, false)));
-        }
-    }
+    let problems = status.problems.as_deref().unwrap_or_default();
+    let mut notices: Vec<Notice> = problems.iter().map(notice).collect();
 
     for shortfall in &status.shortfalls {
-        if !status.problems.iter().flatten().any(|problem| problem.cause.contains(shortfall)) {
-            notices.push(plain("not placed", shortfall, true));
+        if !problems.iter().any(|problem| problem.cause.contains(shortfall)) {
+            notices.push(Notice {
+                is_urgent: true,
+                headline: format!("not placed: {shortfall}"),
+                details: None,
+            });
         }
     }
 

@@ -101,6 +101,8 @@ mod tests {
     #[test]
     fn text_with_spaces_or_quotes_is_one_word_to_the_shell() {
         assert_eq!(shell_word("/opt/helixflow"), "/opt/helixflow");
-        assert_eq!(shell_word("/my models/it's"), r"'/my models/it'\''s'");
+        assert_eq!(shell_word("/my models/it's"), r#""/my models/it's""#);
+        assert_eq!(shell_word("--name=$HOME"), "--name='$HOME'");
+        assert_eq!(shell_word(""), "''");
     }
 }

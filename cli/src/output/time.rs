@@ -1,9 +1,9 @@
 //! Parses and formats times in options and exports. Times without an offset are in UTC.
 
 use helixflow_env::{SystemClock, WallClock};
-use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
+use jiff::{Span, SpanRelativeTo, Timestamp};
 
 /// Parses an option into milliseconds since 1970.
 pub(crate) fn parse(text: &str) -> Result<i64, &'static str> {
@@ -13,13 +13,10 @@ pub(crate) fn parse(text: &str) -> Result<i64, &'static str> {
 
 fn parse_at(text: &str, now_unix_ms: i64) -> Option<i64> {
     let text = text.trim().trim_end_matches(" UTC");
-    let age = |(unit, ms): (char, i64)| {
-        text.strip_suffix(unit)?.parse::<u32>().ok().map(|count| i64::from(count) * ms)
-    };
-    if let Some(age) =
-        [('s', 1000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000)].into_iter().find_map(age)
-    {
-        return Some(now_unix_ms - age);
+    if let Ok(age) = text.parse::<Span>() {
+        let age =
+            age.to_duration(SpanRelativeTo::days_are_24_hours()).ok().filter(|age| !age.is_negative())?;
+        return now_unix_ms.checked_sub(age.as_millis().try_into().ok()?);
     }
 
     let in_utc = || Offset::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok();
@@ -45,6 +42,7 @@ mod tests {
             ("2026-12-01T14:30+01:00", "2026-12-01T13:30:00.000Z"),
             ("2026-12-01T14:30:00.123Z", "2026-12-01T14:30:00.123Z"),
             ("7d", "2026-12-01T14:30:00.000Z"),
+            ("1h30m", "2026-12-08T13:00:00.000Z"),
             ("90m", "2026-12-08T13:00:00.000Z"),
         ] {
             assert_eq!(parse_at(text, now).map(format).as_deref(), Some(expected), "{text}");

@@ -15,7 +15,6 @@ coordinator:
   - /helixflow.v1.IdentityService/WatchTrust
   - /helixflow.v1.InferenceService/*
   - /helixflow.v1.OperationsService/DescribeHealth
-  - /helixflow.v1.OperationsService/DescribeStorage
   - /helixflow.v1.PlacementService/*
   - /helixflow.v1.QuotaService/*
   - /helixflow.v1.RecordService/ReadEntries

@@ -68,7 +68,7 @@ pub fn change_to(
         .as_ref()
         .map(|deployment| deployment.changed)
         .or(state.adapters().get(name).map(|adapter| adapter.changed));
-    let implied = known.filter(|deployment| deployment.changed == Epoch(0) && state.checks_engines());
+    let implied = known.filter(|deployment| deployment.changed == Epoch(0));
     let expected_implied = implied.map(|deployment| (deployment.version, deployment.spec.replicas));
 
     let options = ChangeOptions { expected_implied, ..ChangeOptions::default() };
@@ -95,7 +95,7 @@ pub fn engine_check(
 
     let is_attached =
         matches!(version, TargetVersion::Described { spec, .. } if spec.requires.engine().is_some());
-    (is_attached && state.checks_engines()).then(|| VersionCheck::new(classes, skips_objections))
+    is_attached.then(|| VersionCheck::new(classes, skips_objections))
 }
 
 fn check_known(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use helixflow_model::{Fence, NodeReport};
 
-use crate::state::{ClusterState, Command, HandoverRecord};
+use crate::state::{Command, HandoverRecord};
 
 /// The most handovers that one round records. The others follow in the next rounds.
 const MAX_RECORDS: usize = 16;
@@ -15,11 +15,7 @@ pub struct HandoverMonitor(BTreeMap<Fence, HandoverRecord>);
 
 impl HandoverMonitor {
     /// Returns the commands that record the handovers which have begun or ended, according to the reports of the live nodes.
-    pub fn steps<'r>(
-        &mut self,
-        state: &ClusterState,
-        reports: impl Iterator<Item = &'r NodeReport>,
-    ) -> Vec<Command> {
+    pub fn steps<'r>(&mut self, reports: impl Iterator<Item = &'r NodeReport>) -> Vec<Command> {
         let mut before = std::mem::take(&mut self.0);
         let mut records = Vec::new();
         for report in reports {
@@ -49,7 +45,6 @@ impl HandoverMonitor {
             }
         }
 
-        let commands = records.into_iter().map(|record| Command::RecordHandover { record });
-        commands.filter(|command| command.level() <= state.feature_level()).collect()
+        records.into_iter().map(|record| Command::RecordHandover { record }).collect()
     }
 }

@@ -125,7 +125,7 @@ pub fn set_up(
             .map_err(|error| InvalidSetting::new(key, error.to_string()))
     };
 
-    adopt_offer(state, &mut spec, choices, offers.iter().filter(|offer| Some(offer.name.as_str()) == engine));
+    adopt_offer(&mut spec, choices, offers.iter().filter(|offer| Some(offer.name.as_str()) == engine));
 
     let sizes = choose_parallelism(
         state,
@@ -168,15 +168,12 @@ pub fn set_up(
 
 /// Gives a model the sizing and the recipe from the offers of the engine that it requires.
 fn adopt_offer<'a>(
-    state: &ClusterState,
     spec: &mut ModelSpec,
     choices: &ModelChoices,
     mut offers: impl Iterator<Item = &'a EngineOffer> + Clone,
 ) {
     spec.recipe = offers.clone().find_map(|offer| offer.recipe.clone()).map(Box::new);
-    if let Some(mut sizing) =
-        offers.find_map(|offer| offer.sizing.clone()).filter(|_| state.stores_gpu_sizing())
-    {
+    if let Some(mut sizing) = offers.find_map(|offer| offer.sizing.clone()) {
         // A context that the user has set is a promise to clients.
         sizing.fits_context &= choices.context.is_none();
         apply_sizing(spec, sizing);

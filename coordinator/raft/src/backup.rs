@@ -8,7 +8,7 @@ use helixflow_policy::state::ClusterState;
 use serde::{Deserialize, Serialize};
 
 use super::codec::{CodecError, FixedRecord, decode, encode};
-use super::record::{PayloadFormat, StateRecord};
+use super::record::StateRecord;
 
 /// The first bytes of the file.
 const MAGIC: &[u8] = b"helixflow backup\n";
@@ -66,8 +66,7 @@ impl Backup {
             return Err(BackupError::NoCluster);
         }
 
-        // The command line decodes the backups that it takes, and may be older than every coordinator.
-        let state = StateRecord::encode_as(&self.state, PayloadFormat::Legacy)?;
+        let state = StateRecord::encode_state(&self.state)?;
         let mut bytes = MAGIC.to_vec();
         bytes.extend(encode(&BackupRecord { taken_unix_ms: self.taken_unix_ms, state })?);
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());

@@ -56,6 +56,8 @@ pub(super) async fn describe<R: Platform>(
         |_| Status::deadline_exceeded(format!("the coordinator did not answer within {DESCRIBE_TIMEOUT:?}"));
     let answer = timeout(DESCRIBE_TIMEOUT, client.describe(request)).await.map_err(late)??.into_inner();
     let region = Region::new(answer.region).map_err(|error| Status::internal(error.to_string()))?;
+    let lineage =
+        answer.lineage.ok_or_else(|| Status::internal("the coordinator did not name its lineage"))?;
 
     Ok(CoordinatorIdentity {
         id: CoordinatorId(answer.coordinator),
@@ -69,7 +71,7 @@ pub(super) async fn describe<R: Platform>(
             level: FeatureLevel(answer.feature_level),
         },
         incarnation: Incarnation(answer.incarnation),
-        lineage: answer.lineage.map_or_else(|| unknown_lineage(answer.incarnation), lineage_from_wire),
+        lineage: lineage_from_wire(lineage),
         caller_was_removed: answer.you_were_removed,
     })
 }
@@ -103,11 +105,6 @@ const fn lineage_from_wire(wire: v1::Lineage) -> Lineage {
         fork: Fork { index: wire.fork_index, term: wire.fork_term },
         has_quorum: wire.has_quorum,
     }
-}
-
-/// Returns the lineage of a coordinator before 0.1.6. It does not say whether it has a quorum, so it counts as alive.
-fn unknown_lineage(incarnation: u64) -> Lineage {
-    lineage_from_wire(v1::Lineage { incarnation, has_quorum: true, ..v1::Lineage::default() })
 }
 
 /// Returns the identity of a future member, after checking that the address that it advertises leads to it.

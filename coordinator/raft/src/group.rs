@@ -7,7 +7,7 @@ use std::time::Duration;
 use helixflow_env::WallClock;
 use helixflow_model::{CoordinatorId, FeatureLevel, UnixMillis};
 use helixflow_policy::failover::Lineage;
-use helixflow_policy::state::{ClusterState, Coordinator, MAX_COORDINATORS, NAMED_FIELDS, Proposal};
+use helixflow_policy::state::{ClusterState, Coordinator, MAX_COORDINATORS, Proposal};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::raft::{ReadPolicy, WriteResponse};
@@ -21,7 +21,7 @@ use super::disk_space::DiskSpace;
 use super::group_commit::{Forwarder, GroupCommit};
 use super::network::{FrameError, MemberIdentity, Peers};
 use super::platform::{Platform, Raft};
-use super::record::{LoggedWrite, PayloadFormat, ReadIndexReply, UnreadableEntry, WriteAnswer, WriteRecord};
+use super::record::{ReadIndexReply, UnreadableEntry, WriteAnswer, WriteRecord};
 use super::status::{RaftRole, RaftStatus};
 use super::types::{Member, TypeConfig};
 
@@ -68,7 +68,7 @@ impl<R: Platform> Group<R> {
         stream_ended: watch::Sender<()>,
     ) -> Self {
         let commit = GroupCommit::new(raft.clone());
-        let forwarder = Forwarder::new(Arc::clone(&local.peers), state.clone());
+        let forwarder = Forwarder::new(Arc::clone(&local.peers));
         let leader_contact = Mutex::default();
         let unreadable = watch::Sender::new(None);
         let misdirected = Mutex::default();
@@ -237,8 +237,7 @@ impl<R: Platform> Group<R> {
         }
 
         let stamp = UnixMillis(u64::try_from(self.local.clock.now_unix_ms()).unwrap_or(0));
-        let write = LoggedWrite { proposal: Proposal { stamp, write, command }, format: self.entry_format() };
-        Ok(match self.commit.write(write).await? {
+        Ok(match self.commit.write(Proposal { stamp, write, command }).await? {
             Ok(WriteResponse { log_id, response: Some(outcome) }) => {
                 WriteAnswer::Applied { index: log_id.index, outcome }
             }
@@ -248,14 +247,6 @@ impl<R: Platform> Group<R> {
             // Only entries without a command are applied without an outcome.
             Ok(_) | Err(_) => WriteAnswer::Unknown,
         })
-    }
-
-    /// Returns the newest format that every member reads, and every coordinator that is admitted and about to become one.
-    fn entry_format(&self) -> PayloadFormat {
-        match self.member_below(NAMED_FIELDS) {
-            Some(_) => PayloadFormat::Legacy,
-            None => PayloadFormat::of(&self.state.borrow()),
-        }
     }
 
     /// Returns why a command that needs this feature level cannot be appended. A refusal takes every acknowledged

@@ -8,28 +8,24 @@ use std::sync::Arc;
 
 use futures::{FutureExt, TryStreamExt, stream};
 use helixflow_model::CoordinatorId;
-use helixflow_policy::state::ClusterState;
+use helixflow_policy::state::Proposal;
 use helixflow_proto::context::CallContext;
 use openraft::errors::Fatal;
 use openraft::raft::{WriteOption, WriteResult};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use super::batches::Batches;
 use super::deadlines::WRITE_DEADLINE;
 use super::network::{Peer, PeerClient, Peers, is_undelivered};
 use super::platform::{Platform, Raft};
-use super::record::{
-    ForwardedWrite, LoggedWrite, PayloadFormat, ProposeMessage, ProposeReply, WriteAnswer, WriteRecord,
-    command_size,
-};
+use super::record::{ForwardedWrite, ProposeMessage, ProposeReply, WriteAnswer, WriteRecord, command_size};
 use super::types::{Member, TypeConfig};
 
 /// The result of a write; an error where Raft has stopped.
 type LocalResult<R> = Result<WriteResult<TypeConfig<R>>, Fatal<TypeConfig<R>>>;
 
 /// Appends the writes of this coordinator to its log in batches.
-pub(super) struct GroupCommit<R: Platform>(Batches<LoggedWrite, LocalResult<R>>);
+pub(super) struct GroupCommit<R: Platform>(Batches<Proposal, LocalResult<R>>);
 
 impl<R: Platform> GroupCommit<R> {
     /// Starts batching on the current runtime.
@@ -42,8 +38,8 @@ impl<R: Platform> GroupCommit<R> {
     }
 
     /// Appends a write where this coordinator leads, and waits until it is applied.
-    pub(super) async fn write(&self, write: LoggedWrite) -> LocalResult<R> {
-        let bytes = command_size(&write.proposal.command);
+    pub(super) async fn write(&self, write: Proposal) -> LocalResult<R> {
+        let bytes = command_size(&write.command);
         self.0.submit(write, bytes).await.unwrap_or(Err(Fatal::Stopped))
     }
 }
@@ -53,13 +49,12 @@ type LeaderBatches = Arc<Batches<ForwardedWrite, WriteAnswer>>;
 /// Forwards writes to leaders elsewhere in batches.
 pub(super) struct Forwarder {
     peers: Arc<Peers>,
-    state: watch::Receiver<Arc<ClusterState>>,
     leaders: Mutex<BTreeMap<CoordinatorId, LeaderBatches>>,
 }
 
 impl Forwarder {
-    pub(super) fn new(peers: Arc<Peers>, state: watch::Receiver<Arc<ClusterState>>) -> Self {
-        Self { peers, state, leaders: Mutex::default() }
+    pub(super) fn new(peers: Arc<Peers>) -> Self {
+        Self { peers, leaders: Mutex::default() }
     }
 
     /// Forwards a write to `leader`, and waits for its outcome.
@@ -78,10 +73,8 @@ impl Forwarder {
     fn batches(&self, leader: CoordinatorId, member: &Member) -> LeaderBatches {
         let start = || {
             let peer = Arc::new(self.peers.peer(leader, member));
-            let state = self.state.clone();
             Arc::new(Batches::new(move |writes| {
-                let format = PayloadFormat::of(&state.borrow());
-                send(Arc::clone(&peer), ProposeMessage { writes, format }).flatten_stream()
+                send(Arc::clone(&peer), ProposeMessage { writes }).flatten_stream()
             }))
         };
         Arc::clone(self.leaders.lock().entry(leader).or_insert_with(start))
@@ -95,7 +88,7 @@ async fn send(peer: Arc<Peer>, message: ProposeMessage) -> stream::Iter<std::vec
 
     // Each caller waits until its own deadline; none has a later one by default.
     let answers = match peer.call(&message, WRITE_DEADLINE, propose).await {
-        Ok(ProposeReply { answers, .. }) => answers,
+        Ok(ProposeReply { answers }) => answers,
         Err(status) if is_undelivered(&status) => vec![WriteAnswer::NotLeader { leader: None }; count],
         Err(status) => {
             tracing::debug!(%status, count, "the outcome of forwarded writes is unknown");

@@ -4,11 +4,11 @@
 //! not delay them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use helixflow_model::CoordinatorId;
+use helixflow_model::{CoordinatorId, FeatureLevel, NodeId};
 use helixflow_policy::failover::Lineage;
 use helixflow_policy::state::{ClusterState, Command, WriteId};
 use helixflow_proto::context::CallContext;
@@ -146,11 +146,15 @@ impl<R: Platform> Consensus for Group<R> {
     }
 }
 
+/// Returns the feature level that a node has reported.
+type NodeLevels = Box<dyn Fn(NodeId) -> Option<FeatureLevel> + Send + Sync>;
+
 /// Reads and writes the replicated state. Clones share one Raft member.
 #[derive(Clone)]
 pub struct Handle {
     consensus: Arc<dyn Consensus>,
     state: watch::Receiver<Arc<ClusterState>>,
+    node_levels: Arc<OnceLock<NodeLevels>>,
     proposals: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     runtime: Runtime,
@@ -170,6 +174,7 @@ impl Handle {
         Self {
             consensus: group,
             state,
+            node_levels: Arc::default(),
             proposals: Arc::new(Semaphore::new(MAX_PROPOSALS)),
             reads: Arc::new(Semaphore::new(MAX_READS)),
             runtime: Runtime::current(),
@@ -181,6 +186,11 @@ impl Handle {
     /// Watches the state that this coordinator has applied.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.state.clone()
+    }
+
+    /// Sets where the levels of the nodes come from, which decide whether a new command may be written. Only the first call counts.
+    pub fn set_node_levels(&self, levels: NodeLevels) {
+        self.node_levels.get_or_init(|| levels);
     }
 
     /// Returns the status of the group, as far as this coordinator knows.
@@ -199,23 +209,14 @@ impl Handle {
     }
 
     /// Writes a command that this coordinator has derived from what it observed in a term. It is refused if it arrives in another term,
-    /// as after a pause or a partition. While a member is too old for that, it is written like any other command.
+    /// as after a pause or a partition.
     pub async fn decide(
         &self,
         term: u64,
         command: Command,
         context: CallContext,
     ) -> Result<AppliedWrite, ProposeError> {
-        if self.state.borrow().fences_decisions() {
-            let decision = Command::Decision { term, command: Box::new(command.clone()) };
-            match self.propose(decision, context.clone()).await {
-                // A member that has not registered yet.
-                Err(ProposeError::LevelTooLow { .. }) => {}
-                outcome => return outcome,
-            }
-        }
-
-        self.propose(command, context).await
+        self.propose(Command::Decision { term, command: Box::new(command) }, context).await
     }
 
     /// Writes a command that has a number in a session. It is applied once, and therefore repeated until the deadline
@@ -236,12 +237,24 @@ impl Handle {
             return Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
         }
 
+        self.check_node_levels(write.command.level())?;
+
         let consensus = Arc::clone(&self.consensus);
         let work = async move {
             let _permit = permit;
             consensus.propose(write, &context).await
         };
         self.runtime.spawn(work.in_current_span()).await.unwrap_or(Err(ProposeError::Stopped))
+    }
+
+    /// Refuses a command for which a node is too old. The group checks the coordinators, since it alone knows all members.
+    fn check_node_levels(&self, needed: FeatureLevel) -> Result<(), ProposeError> {
+        let state = Arc::clone(&self.state.borrow());
+
+        match state.node_below(needed, |node| self.node_levels.get()?(node)) {
+            Some((node, level)) => Err(ProposeError::LevelTooLow { needed, by: node.to_string(), level }),
+            None => Ok(()),
+        }
     }
 
     /// Reads the state on behalf of a call. A confirmed read waits until the call's deadline, or for

@@ -136,7 +136,7 @@ impl<R: Platform> LeaderCall for WriteCall<'_, R> {
                 Err(ProposeError::OutcomeUnknown)
             }
             WriteAnswer::LevelTooLow { needed, by, level } => {
-                Err(ProposeError::LevelTooLow { needed, by, level })
+                Err(ProposeError::LevelTooLow { needed, by: by.to_string(), level })
             }
             WriteAnswer::DiskLow => Err(ProposeError::DiskLow),
             WriteAnswer::Unknown if self.write.write.is_none() => Err(ProposeError::OutcomeUnknown),

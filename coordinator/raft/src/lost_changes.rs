@@ -43,8 +43,8 @@ pub(super) fn list(snapshots: Snapshots, entries: Vec<Entry>, fork: Fork) -> io:
         let id = entry.log_id;
         let change = match &entry.payload {
             EntryPayload::Normal(write) if fork.lacks(id.index, id.leader_id.term) => {
-                let time = write.proposal.stamp;
-                write.proposal.command.describe_change().map(|description| LostChange {
+                let time = write.stamp;
+                write.command.describe_change().map(|description| LostChange {
                     index: id.index,
                     time,
                     description,

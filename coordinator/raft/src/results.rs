@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{CoordinatorId, FeatureLevel};
+use helixflow_model::FeatureLevel;
 use helixflow_policy::state::{ClusterState, CommandOutcome};
 use helixflow_proto::error::{Reason, status};
 use tonic::Status;
@@ -43,16 +43,16 @@ pub enum ProposeError {
         /// The bound.
         limit: usize,
     },
-    /// A member could not apply it, so nothing was written.
+    /// A coordinator or a node is not upgraded yet, so nothing was written.
     #[error(
-        "the write needs feature {needed} on every coordinator, but {by} has {level}: \
-         update and restart it, or remove it"
+        "this change has to wait for the end of the upgrade, since it needs feature {needed} and {by} has {level}: \
+         upgrade and start {by}, or remove it"
     )]
     LevelTooLow {
         /// The feature level that the command needs.
         needed: FeatureLevel,
-        /// The member with the lowest level.
-        by: CoordinatorId,
+        /// The name of the coordinator or the node.
+        by: String,
         /// Its level.
         level: FeatureLevel,
     },

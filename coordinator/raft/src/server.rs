@@ -164,7 +164,7 @@ impl<R: Platform> RaftService for Server<R> {
 
     async fn propose(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
         let open = self.open::<ProposeMessage>(request.get_ref())?;
-        let ProposeMessage { writes, format } = open.record;
+        let ProposeMessage { writes } = open.record;
 
         // In parallel, so that they share a batch of the log.
         let writes = writes.into_iter().map(|forwarded| {
@@ -174,7 +174,7 @@ impl<R: Platform> RaftService for Server<R> {
             self.group.write(write).instrument(span)
         });
         let answers = try_join_all(writes).await.map_err(stopped)?;
-        Ok(Response::new(self.identity().reply(open.from, &ProposeReply { answers, format })?))
+        Ok(Response::new(self.identity().reply(open.from, &ProposeReply { answers })?))
     }
 
     async fn read_index(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {

@@ -87,7 +87,7 @@ impl StateMachine {
             EntryPayload::Blank => None,
             EntryPayload::Normal(write) => {
                 let LogId { leader_id, index } = entry.log_id;
-                Some(Arc::make_mut(&mut self.state).apply_in_term(index, leader_id.term, write.proposal))
+                Some(Arc::make_mut(&mut self.state).apply_in_term(index, leader_id.term, write))
             }
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);

@@ -8,12 +8,10 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 use helixflow_model::CoordinatorId;
-use helixflow_policy::state::CommandOutcome;
+use helixflow_policy::state::{CommandOutcome, Proposal};
 use openraft::impls::{BoxedErrorSource, ChangeMembers, InlineBatch, ProgressResponder, leader_id_adv};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
-
-use super::record::LoggedWrite;
 
 /// A term and its leader, ordered by both (openraft's default). Of two candidates in one term the one with the higher
 /// id also gets the votes that the other one has, so a split vote costs no second election. A term may therefore have
@@ -24,7 +22,7 @@ pub(crate) type LogId = openraft::LogId<LeaderId>;
 /// A vote as it is stored and sent.
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 /// The content of an entry.
-pub(crate) type Payload = EntryPayload<LoggedWrite, Membership>;
+pub(crate) type Payload = EntryPayload<Proposal, Membership>;
 /// A log entry.
 pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 /// Voters and learners, with their addresses.
@@ -61,7 +59,7 @@ pub(crate) struct Member {
 pub(crate) struct TypeConfig<R>(PhantomData<fn() -> R>);
 
 impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
-    type D = LoggedWrite;
+    type D = Proposal;
     /// `None` for entries that hold no command.
     type R = Option<CommandOutcome>;
     type NodeId = CoordinatorId;

@@ -302,7 +302,7 @@ impl IdentityService for Service {
             region: region(&place)?,
             uses,
             expires,
-            creator: creator(&context, &state),
+            creator: creator(&context),
         };
         let secret = self.draw_secret();
         self.write(Command::AddJoinToken { digest: digest_of(&secret), token }, context).await?;
@@ -408,8 +408,7 @@ impl IdentityService for Service {
             return Err(status(Reason::Refused, problem));
         }
 
-        // While a coordinator runs 0.1.5, nothing ends with a certificate. Without a report, the command says so.
-        let report = (identity.role == Role::Operator && state.knows_accounts())
+        let report = (identity.role == Role::Operator)
             .then(|| report_revocation(&state, &name, &state.revocation_of_admin(&name), self.issuer.now()));
 
         tracing::warn!(%identity, "certificates revoked");

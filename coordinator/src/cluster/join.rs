@@ -10,7 +10,6 @@ use helixflow_policy::failover::{Claimant, NodeAdmission, NodeAllegiance, NodeRe
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, CommandOutcome, NodeUuid, RecoveryChange, Succession, UnknownReplica,
 };
-use helixflow_proto::compatibility::refuse_outdated;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::model_from_wire;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -41,22 +40,11 @@ pub(super) async fn join(
     check_region(&context.peer, &request.region)?;
     check_unique(telemetry, &state, &request)?;
 
-    let JoinNodeRequest {
-        uuid,
-        region,
-        advertise,
-        memory_bytes,
-        boards: gpus,
-        inventory,
-        started_unix_ms,
-        history,
-    } = request;
+    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory, history, .. } =
+        request;
     let uuid: NodeUuid = uuid.parse().map_err(|error| invalid_argument("uuid", format!("uuid: {error}")))?;
     let region = Region::new(region).map_err(|error| invalid_argument("region", error.to_string()))?;
     check_advertised(&advertise).map_err(|error| invalid_argument("advertise", error.to_string()))?;
-    if inventory.is_none() && started_unix_ms == 0 {
-        return Err(refuse_outdated(format_args!("the node at {advertise}")));
-    }
 
     let capacity = Capacity { gpus: 1, memory: Bytes(memory_bytes) };
     let gpus = gpus.into_iter().map(GpuTraits::try_from).collect::<Result<_, _>>()?;
@@ -154,8 +142,6 @@ fn check_unique(
 }
 
 /// Records the kinds of a node's GPUs and its inventory, if they have changed. Returns whether either is pending.
-///
-/// The level can rise between the two writes, since a new leader learns the levels of the others one by one.
 async fn describe_node(
     raft: &Handle,
     node: NodeId,
@@ -168,18 +154,14 @@ async fn describe_node(
         || known.as_ref().is_some_and(|node| node.gpus == gpus)
         || write_if_supported(raft, Command::DescribeGpus { node, gpus }, context.clone()).await?;
 
-    let storable = raft.state().borrow().storable_inventory(inventory.clone());
-    let is_partial = !has_gpus || storable != inventory;
-    if *known.map(|node| node.inventory).unwrap_or_default() == storable {
-        return Ok(is_partial);
-    }
+    let has_inventory = *known.map(|node| node.inventory).unwrap_or_default() == inventory
+        || write_if_supported(raft, Command::RegisterInventory { node, inventory }, context).await?;
 
-    let command = Command::RegisterInventory { node, inventory: storable };
-    Ok(!write_if_supported(raft, command, context).await? || is_partial)
+    Ok(!has_gpus || !has_inventory)
 }
 
-/// Writes a command about a node, or returns false if a coordinator could not read it. That is no reason to refuse the node: models
-/// with requirements wait until the coordinator is upgraded.
+/// Writes a command about a node, or returns false if it has to wait for the end of an upgrade. That is no reason to refuse the node,
+/// which offers it again.
 async fn write_if_supported(raft: &Handle, command: Command, context: CallContext) -> Result<bool, Status> {
     match raft.propose(command, context).await {
         Ok(applied) => check_outcome(applied).map(|_| true),

@@ -16,8 +16,6 @@ mod members;
 mod service;
 mod status;
 mod tenants;
-#[cfg(test)]
-mod tests;
 mod watch;
 mod writes;
 

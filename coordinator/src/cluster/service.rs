@@ -311,7 +311,7 @@ impl ClusterService for Service {
     async fn put_key(&self, request: Request<PutKeyRequest>) -> Result<Response<PutKeyResponse>, Status> {
         let (context, request) = split(request)?;
         let write = request.write;
-        let command = tenants::put_key(request, creator(&context, &self.state.borrow()))?;
+        let command = tenants::put_key(request, creator(&context))?;
 
         let applied = writes::write_once(&self.raft, write, command, context).await?;
         Ok(Response::new(PutKeyResponse { epoch: applied.index }))

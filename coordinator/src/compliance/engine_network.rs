@@ -41,10 +41,7 @@ impl Stores {
         let place = format!("{id}: engines");
         let Ok(Some(engines)) = timeout(NODE_TIMEOUT, self.list_networked_engines(node, context)).await
         else {
-            return vec![problem(
-                place,
-                "the node does not answer, or runs 0.1.5: start, upgrade or remove it",
-            )];
+            return vec![problem(place, "the node does not answer: start or remove it")];
         };
 
         let describe = |NetworkedEngine { model, purpose, is_behind_firewall }| json!({ "node": id.to_string(), "model": model, "purpose": purpose, "behind_firewall": is_behind_firewall });

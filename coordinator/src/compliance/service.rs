@@ -8,8 +8,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use helixflow_env::net::grpc;
 use helixflow_model::{CoordinatorId, TenantId};
-use helixflow_policy::state::ClusterState;
-use helixflow_proto::compatibility::outdated;
+use helixflow_policy::state::{ClusterState, Command};
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -24,7 +23,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::{Stores, evidence, problem};
 use crate::cluster::check_outcome;
@@ -176,10 +175,9 @@ fn fail_if_incomplete(findings: Findings) -> Findings {
 }
 
 fn why_missing(error: &Status) -> String {
-    match (error.code(), Reason::of(error)) {
-        (Code::Unimplemented, _) => outdated("it"),
-        (_, Some(_)) => error.message().to_owned(),
-        (_, None) => "it does not answer: start it, or remove it and destroy its disk".to_owned(),
+    match Reason::of(error) {
+        Some(_) => error.message().to_owned(),
+        None => "it does not answer: start it, or remove it and destroy its disk".to_owned(),
     }
 }
 
@@ -229,7 +227,7 @@ impl ComplianceService for Service {
     async fn erase_tenant(&self, request: Request<EraseTenantRequest>) -> Result<Response<Findings>, Status> {
         let context = CallContext::of(&request)?.clone();
         let tenant = read_tenant(request.into_inner().tenant)?;
-        let removal = self.stores.raft.state().borrow().erasure(tenant.clone());
+        let removal = Command::EraseTenant { tenant: tenant.clone() };
         check_outcome(self.stores.raft.propose(removal, context.clone()).await?)?;
         let findings = self.run(self.round(context).await?.erase(tenant))?;
         Ok(findings.map(fail_if_incomplete))

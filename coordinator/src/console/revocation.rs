@@ -7,19 +7,19 @@ use helixflow_proto::v1::{RemainingKey, RevocationReport};
 
 use crate::certificates::token_id;
 
-/// Returns the admin's certificate with which a call is made, if there is one and every coordinator can store it.
-pub(crate) fn calling_admin(context: &CallContext, state: &ClusterState) -> Option<Inviter> {
+/// Returns the admin's certificate with which a call is made, if there is one.
+pub(crate) fn calling_admin(context: &CallContext) -> Option<Inviter> {
     let Peer::Certified { identity: Identity { role: Role::Operator, name, .. }, issued_at } = &context.peer
     else {
         return None;
     };
 
-    state.knows_accounts().then(|| Inviter { name: name.clone(), certificate: *issued_at })
+    Some(Inviter { name: name.clone(), certificate: *issued_at })
 }
 
 /// Returns the name to record in a new key or join token.
-pub(crate) fn creator(context: &CallContext, state: &ClusterState) -> Option<String> {
-    calling_admin(context, state).map(|admin| admin.name)
+pub(crate) fn creator(context: &CallContext) -> Option<String> {
+    calling_admin(context).map(|admin| admin.name)
 }
 
 /// Describes the revocation of the person or the admin with this name. `state` is that before the revocation.

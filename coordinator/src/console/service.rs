@@ -98,7 +98,7 @@ impl ConsoleService for Console {
             expires: state.time_after(self.now(), LINK_LIFE_MS),
             is_link: true,
             groups: Vec::new(),
-            inviter: calling_admin(&context, &state),
+            inviter: calling_admin(&context),
         };
         let name = state.recognize(link.person.clone()).name;
 

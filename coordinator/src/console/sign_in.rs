@@ -139,19 +139,15 @@ async fn admit_account(visit: &Visit, vouched: Vouched, new: NewSignIn) -> Resul
         )));
     };
 
-    // While a coordinator runs 0.1.5, people are known by their names.
-    let state = console.state();
-    let has_accounts = state.knows_accounts();
     let person = Person {
         name: name.clone(),
         tenant: mapping.tenant.clone(),
         role: mapping.role,
-        account: has_accounts.then_some(account),
+        account: Some(account),
     };
-    let groups =
-        if has_accounts { own.iter().map(|mapping| mapping.name.clone()).collect() } else { Vec::new() };
+    let groups = own.iter().map(|mapping| mapping.name.clone()).collect();
 
-    let recognized = state.recognize(person.clone());
+    let recognized = console.state().recognize(person.clone());
     visit.admit(&recognized)?;
 
     let action = action_of(&recognized, SIGN_IN, json!({ "by": "provider", "role": person.role }));

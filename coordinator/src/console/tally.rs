@@ -15,6 +15,7 @@ use helixflow_proto::v1::RecordEntry;
 use helixflow_records::entry::{CANCELLED, OK, UNFINISHED};
 use serde::Serialize;
 use serde_json::{Value, json};
+use sketches_ddsketch::DDSketch;
 
 pub(super) const MINUTE_MS: i64 = 60 * 1000;
 pub(super) const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -23,8 +24,6 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 const MAX_SUMS: usize = 500_000;
 /// Most rows that a table shows.
 const MAX_ROWS: usize = 500;
-/// How many buckets of a histogram lie between a time and its double. With eight, a percentile is at most 9 % too high.
-const BUCKETS_PER_DOUBLING: f64 = 8.0;
 const MICROSECONDS_PER_SECOND: f64 = 1e6;
 
 /// The sum of some requests. The page reads the fields by these names.
@@ -250,7 +249,8 @@ pub(super) struct MinuteTally(BTreeMap<i64, Minute>);
 #[derive(Default)]
 struct Minute {
     totals: Totals,
-    first_token: Histogram,
+    /// In seconds, with quantiles that are accurate to 1 %.
+    first_token: DDSketch,
 }
 
 impl MinuteTally {
@@ -262,7 +262,7 @@ impl MinuteTally {
 
         // A request that ended without a token has no such time, and must not lower the percentiles.
         if let Some(microseconds) = record.first_token_us {
-            minute.first_token.add(microseconds);
+            minute.first_token.add(microseconds as f64 / MICROSECONDS_PER_SECOND);
         }
     }
 
@@ -272,43 +272,12 @@ impl MinuteTally {
             json!({
                 "time_unix_ms": start,
                 "totals": minute.totals,
-                "first_token_p50_s": minute.first_token.percentile_in_seconds(50),
-                "first_token_p95_s": minute.first_token.percentile_in_seconds(95),
+                "first_token_p50_s": minute.first_token.quantile(0.5).ok(),
+                "first_token_p95_s": minute.first_token.quantile(0.95).ok(),
             })
         });
 
         points.collect()
-    }
-}
-
-/// The number of durations in each bucket. The buckets grow by a constant factor, since times range from milliseconds to minutes.
-#[derive(Default)]
-struct Histogram(BTreeMap<u32, u64>);
-
-impl Histogram {
-    fn add(&mut self, microseconds: u64) {
-        // Rounding up makes a bucket stand for its upper end, so that a percentile is never too low.
-        let doublings = (microseconds.max(1) as f64).log2();
-        let bucket = (doublings * BUCKETS_PER_DOUBLING).ceil() as u32;
-
-        *self.0.entry(bucket).or_default() += 1;
-    }
-
-    /// Returns the duration that this share of all durations does not exceed, or `None` if there are none.
-    fn percentile_in_seconds(&self, percent: u64) -> Option<f64> {
-        let all: u64 = self.0.values().sum();
-        let needed = (all * percent).div_ceil(100);
-
-        let mut seen = 0;
-        for (bucket, count) in &self.0 {
-            seen += count;
-            if seen >= needed {
-                let doublings = f64::from(*bucket) / BUCKETS_PER_DOUBLING;
-                return Some(doublings.exp2() / MICROSECONDS_PER_SECOND);
-            }
-        }
-
-        None
     }
 }
 
@@ -376,14 +345,17 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_at_most_a_tenth_too_high() {
+    fn percentiles_are_accurate_to_one_per_cent() {
         let mut tally = MinuteTally::default();
         (1..=100).for_each(|tenths| {
             tally.add(&RecordEntry { first_token_us: Some(tenths * 100_000), ..Default::default() });
         });
 
         for (key, exact) in [("first_token_p50_s", 5.0), ("first_token_p95_s", 9.5)] {
-            assert!((exact..exact * 1.1).contains(&tally.report()[0][key].as_f64().unwrap()), "{key}");
+            assert!(
+                (exact * 0.99..exact * 1.01).contains(&tally.report()[0][key].as_f64().unwrap()),
+                "{key}"
+            );
         }
     }
 }

@@ -39,9 +39,8 @@ impl MembershipMonitor {
             return Err(superseded.into_error(self.raft.identity().0));
         }
 
-        // A coordinator before 0.1.6 names no origin, and stops by its own rules.
         let is_new = state.recovery().is_some_and(|recovery| !recovery.stopped.contains_key(&id));
-        if is_new && theirs.origin.0 > 0 && theirs.yields_to(&ours, false) {
+        if is_new && theirs.yields_to(&ours, false) {
             let change = RecoveryChange::RecordStop { coordinator: id };
             if let Err(error) = record(&self.raft, change, self.context()).await {
                 tracing::warn!(%error, %id, "cannot record that a coordinator of an earlier incarnation stops");

@@ -195,7 +195,7 @@ impl LogKeeper {
     async fn replicate(&self, term: u64, own: &watch::Sender<ProblemLog>) -> u64 {
         let state = self.problems.state();
         let replicated = state.problem_log();
-        if !state.stores_problems() || *own.borrow() == *replicated {
+        if *own.borrow() == *replicated {
             return own.borrow().revision;
         }
 

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use helixflow_env::secrets::mask_text;
-use helixflow_model::{ClusterId, CoordinatorId, UnixMillis};
-use helixflow_policy::problems::{ClusterProblem, in_words};
+use helixflow_model::{ClusterId, CoordinatorId, UnixMillis, in_words};
+use helixflow_policy::problems::ClusterProblem;
 use helixflow_policy::state::Incident;
 use jiff::Timestamp;
 use serde_json::{Value, json};

@@ -13,7 +13,7 @@ use tonic::Status;
 
 const NO_TRAFFIC: &str = "it has answered no request in that time, or none since the coordinators started";
 const NO_CACHES: &str = "no ready replica has reported the size of its KV cache and the speed of its prompts; that needs vLLM or \
-                         SGLang, a node of 0.1.6 or later, and a prompt of 512 tokens";
+                         SGLang, and a prompt of 512 tokens";
 
 pub(super) fn forecasts(
     state: &ClusterState,

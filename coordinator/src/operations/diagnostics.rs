@@ -6,7 +6,6 @@ use std::time::Duration;
 use helixflow_env::Network;
 use helixflow_model::{NodeId, ReplicaId};
 use helixflow_policy::state::ClusterState;
-use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -18,7 +17,7 @@ use helixflow_proto::v1::{
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::models::node_channel;
 
@@ -111,7 +110,6 @@ async fn answer_of<T>(
 ) -> Result<Response<T>, Status> {
     let problem = match timeout(NODE_TIMEOUT, call).await {
         Ok(Ok(answer)) => return Ok(Response::new(answer.into_inner())),
-        Ok(Err(error)) if error.code() == Code::Unimplemented => outdated(node),
         Ok(Err(error)) if Reason::of(&error).is_some() => error.message().to_owned(),
         _ => format!("{node} does not answer: `helixflow status` shows its health"),
     };

@@ -9,7 +9,6 @@ use futures::stream::{BoxStream, FuturesUnordered};
 use helixflow_env::Network;
 use helixflow_model::NodeId;
 use helixflow_policy::state::ClusterState;
-use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::Hello;
@@ -19,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use crate::models::node_channel;
 
@@ -181,9 +180,8 @@ fn check(state: &ClusterState, request: &ReadLogsRequest) -> Result<(), Status> 
 }
 
 fn explain(error: &Status) -> String {
-    match (error.code(), Reason::of(error)) {
-        (Code::Unimplemented, _) => outdated("the node"),
-        (_, Some(_)) => error.message().to_owned(),
-        (_, None) => "the node does not answer: read the log in its data_dir".to_owned(),
+    match Reason::of(error) {
+        Some(_) => error.message().to_owned(),
+        None => "the node does not answer: read the log in its data_dir".to_owned(),
     }
 }

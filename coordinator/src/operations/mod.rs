@@ -21,16 +21,15 @@ use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     AdoptBatchFilesRequest, AdoptBatchFilesResponse, BatchProgress, BatchRequest, CheckReplicasRequest,
-    CheckReplicasResponse, ClusterEvent, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest,
-    DescribeProcessRequest, DescribeStorageRequest, ForecastCapacityRequest, ForecastCapacityResponse,
-    GpuRecordingPage, KillEngineRequest, KillEngineResponse, LiftBlocksRequest, LiftBlocksResponse,
-    ListBatchesRequest, ListBatchesResponse, ListBlocksRequest, ListBlocksResponse, ListEventsRequest,
-    ListEventsResponse, ListRestartsRequest, ListRestartsResponse, ListUnreadyModelsRequest,
-    ListUnreadyModelsResponse, ProcessDescription, ReadGpuRecordingRequest, ReadLogsRequest,
-    RecheckGpusRequest, RecheckGpusResponse, RemoveNodeRequest, RemoveNodeResponse, RestartModelRequest,
-    RestartModelResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse, StopUnknownEnginesRequest,
-    StopUnknownEnginesResponse, TestNotificationsRequest, TestNotificationsResponse, UnreadyModel,
-    WeightsRequest, WeightsResponse,
+    CheckReplicasResponse, ClusterEvent, CoordinatorHealth, DescribeHealthRequest, DescribeProcessRequest,
+    ForecastCapacityRequest, ForecastCapacityResponse, GpuRecordingPage, KillEngineRequest,
+    KillEngineResponse, LiftBlocksRequest, LiftBlocksResponse, ListBatchesRequest, ListBatchesResponse,
+    ListBlocksRequest, ListBlocksResponse, ListEventsRequest, ListEventsResponse, ListRestartsRequest,
+    ListRestartsResponse, ListUnreadyModelsRequest, ListUnreadyModelsResponse, ProcessDescription,
+    ReadGpuRecordingRequest, ReadLogsRequest, RecheckGpusRequest, RecheckGpusResponse, RemoveNodeRequest,
+    RemoveNodeResponse, RestartModelRequest, RestartModelResponse, SetPowerBudgetsRequest,
+    SetPowerBudgetsResponse, StopUnknownEnginesRequest, StopUnknownEnginesResponse, TestNotificationsRequest,
+    TestNotificationsResponse, UnreadyModel, WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::{Consistency, Handle};
 use tonic::{Request, Response, Status};
@@ -69,7 +68,7 @@ impl OperationsService for Service {
         let first = request.get_ref().after.saturating_add(1);
         let events =
             state.events().range(first..).map(|(serial, event)| to_wire(*serial, event.clone())).collect();
-        Ok(Response::new(ListEventsResponse { events, recording: state.records_events() }))
+        Ok(Response::new(ListEventsResponse { events, recording: true }))
     }
 
     async fn read_logs(&self, request: Request<ReadLogsRequest>) -> Result<Response<logs::Batches>, Status> {
@@ -238,13 +237,6 @@ impl OperationsService for Service {
         _: Request<AdoptBatchFilesRequest>,
     ) -> Result<Response<AdoptBatchFilesResponse>, Status> {
         self.batches.adopt_store().await.map(|()| Response::new(AdoptBatchFilesResponse {}))
-    }
-
-    async fn describe_storage(
-        &self,
-        _: Request<DescribeStorageRequest>,
-    ) -> Result<Response<CoordinatorStorage>, Status> {
-        Ok(Response::new(self.health.own_storage()))
     }
 
     async fn describe_health(

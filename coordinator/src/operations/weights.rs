@@ -8,7 +8,6 @@ use futures::future::join_all;
 use helixflow_env::Network;
 use helixflow_model::NodeId;
 use helixflow_policy::state::{ClusterState, ModelKey};
-use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::Hello;
@@ -16,7 +15,7 @@ use helixflow_proto::v1::weight_cache_service_client::WeightCacheServiceClient;
 use helixflow_proto::v1::{NodeWeights, WeightsRequest, WeightsResponse};
 use helixflow_raft::{Consistency, Handle};
 use tokio::time::timeout;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use crate::cluster::{context, prefetch_order};
 use crate::models::node_channel;
@@ -77,7 +76,6 @@ impl WeightsRelay {
             async move {
                 let error = match timeout(NODE_TIMEOUT, call).await {
                     Ok(Ok(answer)) => return NodeWeights { node: id.0, ..answer.into_inner() },
-                    Ok(Err(error)) if error.code() == Code::Unimplemented => outdated("the node"),
                     Ok(Err(error)) if Reason::of(&error).is_some() => error.message().to_owned(),
                     _ => {
                         "the node does not answer: check it with `helixflow status`, and try again".to_owned()

@@ -17,7 +17,7 @@ use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
-    CertificateValidity, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest, DescribeStorageRequest,
+    CertificateValidity, CoordinatorHealth, CoordinatorStorage, DescribeHealthRequest,
 };
 use helixflow_raft::Handle;
 use helixflow_records::Recorder;
@@ -25,7 +25,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::wire::{traffic_from_wire, traffic_to_wire};
 use super::write_probe::WriteProbe;
@@ -310,25 +310,8 @@ async fn describe_health(
     hello: &Hello,
     message: DescribeHealthRequest,
 ) -> Result<CoordinatorHealth, Status> {
-    let mut client = OperationsServiceClient::new(HelloClient::new(channel.clone(), hello.clone()));
-    match in_time(client.describe_health(request(env, message))).await {
-        // A coordinator before 0.1.6 describes only its storage, and permits no call that it does not know.
-        Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
-            let storage = describe_storage(env, channel, hello).await?;
-            Ok(CoordinatorHealth { storage: Some(storage), ..CoordinatorHealth::default() })
-        }
-        answer => answer,
-    }
-}
-
-/// Asks another coordinator for its storage.
-pub(crate) async fn describe_storage(
-    env: &Env,
-    channel: Channel,
-    hello: &Hello,
-) -> Result<CoordinatorStorage, Status> {
     let mut client = OperationsServiceClient::new(HelloClient::new(channel, hello.clone()));
-    in_time(client.describe_storage(request(env, DescribeStorageRequest {}))).await
+    in_time(client.describe_health(request(env, message))).await
 }
 
 fn request<T>(env: &Env, message: T) -> Request<T> {

@@ -363,9 +363,7 @@ impl<L: ReplicatedLog> Round<'_, L> {
         steps.extend(scaling.steps(self.state, &plan, led_for));
 
         let live = self.reports.iter().filter(|(node, _)| inputs.live.contains(node));
-        steps.extend(
-            leadership.handovers.steps(self.state, live.map(|(_, received)| received.report.as_ref())),
-        );
+        steps.extend(leadership.handovers.steps(live.map(|(_, received)| received.report.as_ref())));
 
         let shortfalls = plan.shortfalls.iter().map(ToString::to_string).collect();
         let autoscaling = scaling.describe(self.state);

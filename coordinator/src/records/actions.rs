@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 29] = [
+    const NO_ACTIONS: [&str; 28] = [
         "CheckReplicas",
         "ListRestarts",
         "ListBlocks",
@@ -219,7 +219,6 @@ mod tests {
         "ListEvents",
         "ListWeights",
         "ListUnreadyModels",
-        "DescribeStorage",
         "DescribeHealth",
         "ListDeployments",
         "ListRecipes",

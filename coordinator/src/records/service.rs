@@ -10,7 +10,6 @@ use helixflow_env::Env;
 use helixflow_env::net::grpc;
 use helixflow_model::CoordinatorId;
 use helixflow_policy::state::ClusterState;
-use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -22,7 +21,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::digests::CHANNEL_OPTIONS;
 
@@ -181,10 +180,9 @@ fn to_batch(chunk: Vec<Result<RecordEntry, String>>, warned: &mut BTreeSet<Strin
 }
 
 fn missing(id: CoordinatorId, error: &Status) -> RecordBatch {
-    let warning = match (error.code(), Reason::of(error)) {
-        (Code::Unimplemented, _) => outdated(id),
-        (_, Some(_)) => format!("{id}: {}", error.message()),
-        (_, None) => format!("{id} does not answer"),
+    let warning = match Reason::of(error) {
+        Some(_) => format!("{id}: {}", error.message()),
+        None => format!("{id} does not answer"),
     };
     RecordBatch { entries: Vec::new(), warnings: vec![warning] }
 }

@@ -23,9 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum ReloadError {
     /// No coordinator answers at the socket.
-    #[error(
-        "no coordinator that can be reloaded runs in {path}: start it, or restart it if it is of release 0.1.5 or earlier"
-    )]
+    #[error("no coordinator runs in {path}: start it")]
     NotRunning {
         /// The data directory.
         path: PathBuf,
@@ -45,11 +43,6 @@ fn at_socket<T>(data_dir: &Path, work: impl FnOnce(&Path) -> io::Result<T>) -> i
 
 fn connect(data_dir: &Path) -> io::Result<std::os::unix::net::UnixStream> {
     at_socket(data_dir, |path| std::os::unix::net::UnixStream::connect(path))
-}
-
-/// Returns whether a coordinator runs in this data directory that can be reloaded.
-pub fn can_reload(data_dir: &Path) -> bool {
-    connect(data_dir).is_ok()
 }
 
 /// Reloads the coordinator that runs in this data directory. Returns the id of the new process once that serves.

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 pub(crate) use control::{RELOAD_SOCKET, ReloadPort};
-pub use control::{ReloadError, can_reload, request_reload};
+pub use control::{ReloadError, request_reload};
 pub(crate) use ports::release_ports_at;
 pub(crate) use predecessor::Predecessor;
 pub(crate) use successor::Successor;

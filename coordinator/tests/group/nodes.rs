@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_env::net::pick_free_ports;
-use helixflow_model::{ClusterId, Fence, ModelId, Region};
+use helixflow_model::{ClusterId, FEATURE_LEVEL, Fence, ModelId, PREVIOUS_LEVEL, Region};
 use helixflow_policy::routing::{InFlight, PickContext, pick};
+use helixflow_proto::error::Reason;
 use helixflow_proto::hello::{Hello, HelloClient};
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
     AddModelRequest, Band, BoardReport, BoardStanding, ClockControl, Consistency, DeviceKind, Duty,
-    JoinNodeRequest, ModelSpec, NodePart, NodeReport, ReplicaPhase, ReplicaReport, StatusRequest,
-    WatchNodeRequest,
+    JoinNodeRequest, ModelSpec, NodePart, NodeReport, ProcessReport, PutTenantRequest, ReplicaPhase,
+    ReplicaReport, StatusRequest, WatchNodeRequest,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -99,21 +101,40 @@ async fn the_same_node_gets_the_same_id_wherever_it_joins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_before_the_previous_release_is_refused_by_name_when_it_joins_and_when_it_reports() {
+async fn a_node_before_the_previous_release_is_refused_with_the_steps_of_the_upgrade() {
     let cluster = Cluster::bootstrapped(1).await;
-    let region = "eu-1".to_owned();
-    let advertise = "old-host:7400".to_owned();
-    let old = JoinNodeRequest { uuid: "1".repeat(32), region, advertise, ..JoinNodeRequest::default() };
-    let joined = cluster.client(1).join_node(old).await.expect_err("a refusal");
+    let old = Hello { release: "0.1.5".to_owned(), ..Hello::new(ClusterId::new("alpha").unwrap()) };
+    let channel = HelloClient::new(cluster.channel(&cluster.running[&1].addresses.grpc), old);
 
+    let refusal = ClusterServiceClient::new(channel).join_node(JoinNodeRequest::default()).await.unwrap_err();
+
+    assert_eq!(Reason::of(&refusal).as_deref(), Some("PROTOCOL_MISMATCH"));
+    assert!(refusal.message().contains("runs HelixFlow 0.1.5"), "{refusal}");
+    assert!(refusal.message().contains("take a backup, stop all"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_a_node_is_too_old_for_is_refused_until_that_node_is_upgraded() {
+    let cluster = Cluster::bootstrapped(1).await;
     let node = join(&cluster, 1, &"2".repeat(32)).await;
-    let old = NodeReport { advertise: node_address(&cluster), process: None, ..idle(node, 1) };
-    let acks = telemetry(&cluster, 1).report(tokio_stream::once(old)).await;
-    let reported = acks.expect("a stream").into_inner().message().await.expect_err("a refusal");
-    for (refusal, name) in [(joined, "old-host:7400".to_owned()), (reported, format!("node-{node} at"))] {
-        let text = refusal.message();
-        assert!(text.contains(&name) && text.contains("upgrade the cluster to 0.1.3 first"), "{text}");
-    }
+
+    let put_tenant = async || {
+        let request = PutTenantRequest { tenant: "acme".to_owned(), ..Default::default() };
+        cluster.client(1).put_tenant(request).await
+    };
+    let report_level = async |sequence, level| {
+        let process = ProcessReport { feature_level: Some(level), ..Default::default() };
+        report(&cluster, 1, vec![NodeReport { process: Some(process), ..idle(node, sequence) }]).await;
+    };
+    eventually("a first write", || async { put_tenant().await.ok() }).await;
+
+    report_level(1, PREVIOUS_LEVEL.0 - 1).await;
+    let refusal = eventually("a refusal", || async { put_tenant().await.err() }).await;
+    assert_eq!(Reason::of(&refusal).as_deref(), Some("LEVEL_TOO_LOW"));
+    assert!(refusal.message().contains(&format!("upgrade and start node-{node}")), "{refusal}");
+
+    report_level(2, FEATURE_LEVEL.0).await;
+    eventually("a write after the upgrade", || async { put_tenant().await.ok() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

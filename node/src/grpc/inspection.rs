@@ -95,20 +95,14 @@ impl InspectionService for InspectionGrpcService {
     ) -> Result<Response<FoundEngine>, Status> {
         let deadline =
             CallContext::of(&request).ok().and_then(|context| context.deadline?.checked_sub(RESPONSE_TIME));
-        let FindEngineRequest { model, details, layout, traits, recipes, stores_recipes } =
-            request.into_inner();
+        let FindEngineRequest { model, details, layout, traits, recipes, .. } = request.into_inner();
         let spec = model_from_wire(model, details)?;
         let layout = layout.map(TryInto::try_into).transpose()?;
         let traits = traits.map(Into::into);
 
-        let recipes =
-            stores_recipes.then(|| recipes.into_iter().map(|(name, recipe)| (name, recipe.into())).collect());
-        let model = Candidate {
-            spec: &spec,
-            layout: layout.as_ref(),
-            traits: traits.as_ref(),
-            recipes: recipes.as_ref(),
-        };
+        let recipes = recipes.into_iter().map(|(name, recipe)| (name, recipe.into())).collect();
+        let model =
+            Candidate { spec: &spec, layout: layout.as_ref(), traits: traits.as_ref(), recipes: &recipes };
 
         let EngineChoice { name, refusal, refuses_arguments, gpus } = self.engines.choose(&spec);
         let Assessment {

@@ -128,7 +128,7 @@ impl ShardService for ShardGrpcService {
             generated,
             adapter: request.adapter.map(|wire| shard.adapter(wire, &self.weights)).transpose()?,
             sent_text: request.sent_text,
-            any_numerics: request.any_numerics || request.extends_prompt,
+            any_numerics: request.any_numerics,
             ended_choices: request.ended_choices,
             is_seeded: !request.is_unseeded,
             sampling,

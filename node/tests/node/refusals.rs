@@ -114,14 +114,3 @@ async fn a_call_may_have_an_access_token_of_a_hundred_kilobytes() {
     let answered = node.client().generate(call).await;
     assert!(answered.is_ok(), "{answered:?}");
 }
-
-#[tokio::test(flavor = "multi_thread")]
-#[expect(deprecated, reason = "the test plays a coordinator of 0.1.2")]
-async fn a_chat_of_a_coordinator_before_the_previous_release_is_refused_with_the_way_to_upgrade() {
-    let node = TestNode::ready().await;
-    for prompt in [Prompt::Chat(v1::ChatPrompt::default()), Prompt::Conversation("{}".to_owned())] {
-        let request = v1::ShardGenerateRequest { prompt: Some(prompt), ..request("", 4) };
-        let error = node.generate(request).await.expect_err("a refusal");
-        assert!(error.message().contains("upgrade the cluster to 0.1.3 first"), "{error:?}");
-    }
-}

@@ -14,7 +14,9 @@ use helixflow_node::weights::FetchProgress;
 use helixflow_proto::hello::{Hello, HelloClient, HelloLayer};
 use helixflow_proto::v1::weight_service_client::WeightServiceClient;
 use helixflow_proto::v1::weight_service_server::{WeightService, WeightServiceServer};
-use helixflow_proto::v1::{LocateWeightsRequest, LocateWeightsResponse, ReadWeightsRequest, WeightBytes};
+use helixflow_proto::v1::{
+    LocateWeightsRequest, LocateWeightsResponse, ReadWeightsRequest, WeightBytes, WeightFileState,
+};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
@@ -34,9 +36,13 @@ impl WeightService for Holder {
 
     async fn locate(
         &self,
-        _: Request<LocateWeightsRequest>,
+        request: Request<LocateWeightsRequest>,
     ) -> Result<Response<LocateWeightsResponse>, Status> {
-        Err(Status::unimplemented("it stands for a node of an earlier release"))
+        let state =
+            |hash| if self.0.contains_key(hash) { WeightFileState::Stored } else { WeightFileState::Absent };
+        let states = request.get_ref().sha256.iter().map(|hash| state(hash).into()).collect();
+
+        Ok(Response::new(LocateWeightsResponse { states, ..Default::default() }))
     }
 
     async fn read(&self, request: Request<ReadWeightsRequest>) -> Result<Response<Self::ReadStream>, Status> {

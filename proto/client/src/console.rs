@@ -32,7 +32,7 @@ impl Client {
         self.revoke_person_with_report(name).await.map(drop)
     }
 
-    /// Revokes a person, and returns what has ended and what is left. Coordinators before 0.1.6 give no report.
+    /// Revokes a person, and returns what has ended and what is left.
     pub async fn revoke_person_with_report(
         &self,
         name: String,

@@ -1,6 +1,7 @@
 //! Errors of the client. Each message says what to do next.
 
 use helixflow_env::net::InvalidAddress;
+use helixflow_proto::hello::{RELEASE, RELEASE_KEY};
 use tonic::{Code, Status};
 
 use crate::transport::{causes, is_connection_error, is_protocol_error};
@@ -65,7 +66,12 @@ impl ClientError {
 fn explain(status: &Status, endpoint: &str, attempts: u32) -> String {
     let has_reason = helixflow_proto::error::Reason::of(status).is_some();
     let tries = if attempts == 1 { String::new() } else { format!(" (tried {attempts} times)") };
+    let release = status.metadata().get(RELEASE_KEY).and_then(|value| value.to_str().ok());
+
     match status.code() {
+        Code::Unimplemented if let Some(release) = release.filter(|release| *release != RELEASE) => format!(
+            "the coordinator at {endpoint} runs HelixFlow {release}, which lacks this call of {RELEASE}: finish the upgrade, and try again"
+        ),
         _ if !has_reason && has_source(status, "UnknownIssuer") => format!(
             "the certificate of {endpoint} is from an unknown CA. With an API key, set HELIXFLOW_AUTHORITIES to a file with the output of `helixflow certificate authorities`; otherwise join with a new token of this cluster"
         ),
@@ -112,5 +118,14 @@ mod tests {
         let broken = Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset)));
         assert_eq!(message(broken), "the stream from a:1 ended early; send the request again");
         assert_eq!(message(status(Reason::NoReplica, "node-1 is gone")), "node-1 is gone");
+    }
+
+    #[test]
+    fn a_call_that_another_release_lacks_is_explained_by_the_upgrade() {
+        let mut refusal = status(Reason::NotServed, "unknown method");
+        refusal.metadata_mut().insert(RELEASE_KEY, "0.1.6".parse().unwrap());
+
+        let message = explain(&refusal, "a:1", 1);
+        assert!(message.contains("runs HelixFlow 0.1.6, which lacks this call"), "{message}");
     }
 }

@@ -148,7 +148,7 @@ impl Client {
         self.revoke_certificates_with_report(role, name).await.map(drop)
     }
 
-    /// Revokes certificates. For an admin, it returns what has ended with them and what is left, unless the coordinator is before 0.1.6.
+    /// Revokes certificates. For an admin, it returns what has ended with them and what is left.
     pub async fn revoke_certificates_with_report(
         &self,
         role: Role,

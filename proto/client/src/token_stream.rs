@@ -1,6 +1,6 @@
 //! A resumable token stream, which fails over to another coordinator when its coordinator is lost.
 
-use helixflow_proto::context::{CallContext, OTHER_NUMERICS_FROM};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
@@ -70,10 +70,6 @@ impl TokenStream {
                         continue;
                     }
 
-                    if self.complete && self.client.any_numerics == Some(true) {
-                        self.read_trailers().await;
-                    }
-
                     return Ok(Some(event));
                 }
                 Ok(_) => None,
@@ -106,13 +102,6 @@ impl TokenStream {
     /// [`Client::with_any_numerics`], or `any_numerics` in the model's deployment.
     pub const fn other_numerics_from(&self) -> Option<u32> {
         self.other_numerics_from
-    }
-
-    /// A coordinator of an earlier release reports an inexact continuation only there.
-    async fn read_trailers(&mut self) {
-        let trailers = self.messages.trailers().await.ok().flatten().unwrap_or_default();
-        let tokens = trailers.get(OTHER_NUMERICS_FROM);
-        self.other_numerics_from = self.other_numerics_from.or_else(|| tokens?.to_str().ok()?.parse().ok());
     }
 
     /// Records an event. Returns false for one that an earlier coordinator has sent.
@@ -169,18 +158,8 @@ impl TokenStream {
             send(&self.client, &self.context, &self.request).await
         };
 
-        match resumed {
-            Ok((messages, endpoint)) => {
-                self.messages = messages;
-                self.endpoint = endpoint;
-                Ok(true)
-            }
-            // An earlier release, which cannot continue streams.
-            Err(error) if error.status().is_some_and(|status| status.code() == Code::Unimplemented) => {
-                Ok(false)
-            }
-            Err(error) => Err(error),
-        }
+        (self.messages, self.endpoint) = resumed?;
+        Ok(true)
     }
 }
 

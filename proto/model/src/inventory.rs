@@ -28,7 +28,7 @@ pub fn check_labels(labels: &NodeLabels) -> Result<(), String> {
     }
 }
 
-/// What a node registers when it joins. A node of an earlier release has the default, without GPUs.
+/// What a node registers when it joins. Until it has, the state has the default, without GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInventory {
     /// The machine's host name.
@@ -42,7 +42,7 @@ pub struct NodeInventory {
     /// The labels from the node's configuration, by which deployments select nodes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: NodeLabels,
-    /// The host memory for KV caches and sleeping engines; `None` before release 0.1.5.
+    /// The host memory for KV caches and sleeping engines; `None` in a record from before 0.1.5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_memory: Option<Bytes>,
 }

@@ -7,7 +7,7 @@ mod adapter;
 mod backoff;
 mod cache_report;
 mod deployment;
-mod deprecated;
+mod duration_words;
 mod engine_verdict;
 mod engine_version;
 mod features;
@@ -29,10 +29,12 @@ mod placement;
 mod power;
 mod prefill;
 mod priority;
+mod quantile;
 mod recipe;
 mod recipe_chat;
 mod recipe_slips;
 mod region_status;
+mod release;
 mod repetition;
 mod report;
 mod requirements;
@@ -48,12 +50,7 @@ pub use cache_report::{
     is_quick_prefill,
 };
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
-#[expect(deprecated, reason = "programs of earlier releases import these names")]
-pub use deprecated::{
-    BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, BoardStanding, BoardTraits,
-    Duty, LegacyArchitecture as Architecture, Parallelism, ReplicaAssignment, ReplicaPhase, ReplicaReport,
-    Sensed,
-};
+pub use duration_words::in_words;
 pub use engine_verdict::{EngineFitness, EngineVerdict, VersionCheck};
 pub use engine_version::EngineVersion;
 pub use features::{Capabilities, Conflict, Feature};
@@ -78,9 +75,11 @@ pub use placement::{DataRank, Fence, GroupAssignment, RankNode, ShardAssignment,
 pub use power::{EFFICIENT_CLOCK, PowerDemand, PowerReport, PowerScope, PowerSupply, relative_draw};
 pub use prefill::{PoolRole, PrefillOptions, PrefillScaling, ReplicaRole, decode_model_id, prefill_pool_id};
 pub use priority::{InvalidPriority, Priority};
+pub use quantile::{median, quantile};
 pub use recipe::{Recipe, RecipeSettings, Tuning, VersionRecipe};
 pub use recipe_chat::RecipeChat;
 pub use region_status::RegionStatus;
+pub use release::{FEATURE_LEVEL, PREVIOUS_LEVEL, PREVIOUS_RELEASE};
 pub use repetition::RepetitionDetector;
 pub use report::{
     CertificateValidity, DataRankReport, DecodeSample, EngineCrash, EngineCrashes, FailedAttempts,

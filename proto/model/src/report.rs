@@ -49,7 +49,7 @@ pub struct GpuAssessment {
     /// Whether a process that the node has not started fills its memory. It is then cordoned.
     #[serde(default)]
     pub is_occupied: bool,
-    /// The reason for the scheduling state, or a recent harmless event. A node of an earlier release reports none.
+    /// The reason for the scheduling state, or a recent harmless event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finding: Option<GpuFinding>,
 }
@@ -282,9 +282,12 @@ pub struct ProcessReport {
     pub started_unix_ms: u64,
     /// The free space in the data directory.
     pub disk_free_bytes: Option<u64>,
-    /// The time by the machine's clock when the report was made; `None` from a node of an earlier release.
+    /// The time by the machine's clock when the report was made, unless that is before 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_unix_ms: Option<u64>,
+    /// The feature level of its build; `None` from 0.1.6, which has [`PREVIOUS_LEVEL`](crate::PREVIOUS_LEVEL).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u64>,
 }
 
 /// The engines of one model that have failed on a node after they were ready.
@@ -358,15 +361,15 @@ pub struct NodeReport {
     /// Its process.
     #[serde(default)]
     pub process: ProcessReport,
-    /// Its cached weights and sleeping engines; `None` for a node of an earlier release.
+    /// Its cached weights and sleeping engines.
     #[serde(default)]
     pub standby: Option<StandbyReport>,
-    /// The power of its GPUs; `None` from a node of an earlier release.
+    /// The power of its GPUs.
     pub power: Option<crate::PowerReport>,
     /// The models whose engines have crashed lately.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub crashes: Vec<EngineCrashes>,
-    /// The dates of its certificate; `None` without mTLS, and from a node of an earlier release.
+    /// The dates of its certificate; `None` without mTLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateValidity>,
 }

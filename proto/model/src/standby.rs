@@ -33,7 +33,7 @@ pub struct StandbyReport {
     pub sleepers: Vec<Sleeper>,
     /// The host memory that is left for further sleepers.
     pub free_sleep_memory: Bytes,
-    /// The node's verdicts on the versions that it could get; `None` from a node before 0.1.6.
+    /// The node's verdicts on the versions that it could get.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine_verdicts: Option<Vec<EngineVerdict>>,
 }

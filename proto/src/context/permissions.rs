@@ -79,7 +79,7 @@ const TABLE: [Row; 50] = [
     row("helixflow.v1.OperationsService", &[Operator], &["ListAllBatches", "CancelAnyBatch", "AdoptBatchFiles", "DescribeProcess", "KillEngine", "TestNotifications"]),
     row("helixflow.v1.OperationsService", &[Operator], &["StopUnknownEngines", "ListBlocks", "LiftBlocks", "RestartModel", "ListRestarts", "CheckReplicas"]),
     row("helixflow.v1.OperationsService", &[Operator], &["RecheckGpus", "ReadGpuRecording", "ForecastCapacity"]),
-    row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage", "DescribeHealth"]),
+    row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeHealth"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
     row("helixflow.v1.NodeDiagnosticsService", &[Coordinator], &["Describe", "KillEngine", "RecheckGpus", "ReadGpuRecording"]),

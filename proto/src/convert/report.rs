@@ -115,7 +115,6 @@ impl From<ShardReport> for v1::ReplicaReport {
             detail: report.detail,
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
-            takes_chat_input: true,
             role: report.role.map(v1::ReplicaRole::from).unwrap_or_default().into(),
             takes_adapters: report.adapters.is_some(),
             adapters: report.adapters.into_iter().flatten().map(|adapter| adapter.0).collect(),
@@ -357,7 +356,7 @@ convert_structs! {
     FailedAttempts { count, last_error }
     HandoverProgress { pending, warm, cold, tokens, computed_tokens }
     AdapterFailure { error, is_refusal }
-    ProcessReport { started_unix_ms, disk_free_bytes, clock_unix_ms }
+    ProcessReport { started_unix_ms, disk_free_bytes, clock_unix_ms, feature_level }
     CertificateValidity { from_unix_s, until_unix_s }
 }
 
@@ -414,7 +413,12 @@ mod tests {
     fn report() -> NodeReport {
         NodeReport {
             zone: None,
-            process: ProcessReport { started_unix_ms: 5, disk_free_bytes: Some(6), clock_unix_ms: Some(9) },
+            process: ProcessReport {
+                started_unix_ms: 5,
+                disk_free_bytes: Some(6),
+                clock_unix_ms: Some(9),
+                feature_level: Some(14),
+            },
             crashes: vec![EngineCrashes {
                 latest: vec![EngineCrash {
                     number: 3,

@@ -1,19 +1,22 @@
 //! A repository's chat template and JSON files can neither end a node nor fill its memory.
 #![expect(clippy::disallowed_methods, reason = "a test reads the state of real processes")]
 
-use std::fs;
+use std::{fs, thread};
 
 use anyhow::{Context, Result};
-use helixflow_tests::cluster::{TestCluster, write_tiny_model};
-use helixflow_tests::http::post_json;
+use helixflow_tests::cluster::{TIMEOUT, TestCluster, write_tiny_model};
+use helixflow_tests::http::post_json_within;
 use helixflow_tests::program::{check_refusal, stderr_of};
 use helixflow_tests::stand_in_hub::StandInHub;
 use helixflow_tests::tiny_repository::tiny_repository;
-use rustix::process::{Pid, Signal, kill_process};
+use procfs::process::{LimitValue, Process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use serde_json::json;
 
 const PLAIN: &str = "{{ messages[0].content }}";
 const ABORTED: &str = "too much memory, time or depth";
+/// The limit of one job, with the time that its process has used before.
+const MAX_CPU_LIMIT_SECONDS: u64 = 15;
 /// Template code that the library's own limits do not stop, by the word that triggers it.
 const ATTACKS: [(&str, &str); 4] = [
     ("depth", "{% set n = namespace(a=[]) %}{% for i in range(99999) %}{% set n.a = [[n.a]] %}{% endfor %}"),
@@ -58,6 +61,17 @@ fn template_processes(node: u32) -> Result<Vec<Pid>> {
     Ok(children.filter(|pid| read(pid, "cmdline").contains("run-template")).collect())
 }
 
+/// Brings the CPU limit of a template's process forward, if it has set itself one. On a busy machine, the whole limit can take minutes to reach.
+fn shorten_cpu_limit(pid: Pid) -> Result<()> {
+    let limit = Process::new(pid.as_raw_pid())?.limits()?.max_cpu_time;
+
+    if matches!(limit.soft_limit, LimitValue::Value(..=MAX_CPU_LIMIT_SECONDS)) {
+        prlimit(Some(pid), Resource::Cpu, Rlimit { current: Some(2), maximum: None })?;
+    }
+
+    Ok(())
+}
+
 #[test]
 fn a_template_that_exceeds_a_limit_fails_only_its_own_request() -> Result<()> {
     let hub = StandInHub::start()?;
@@ -75,13 +89,28 @@ fn a_template_that_exceeds_a_limit_fails_only_its_own_request() -> Result<()> {
         cluster.record()?.processes.into_iter().find_map(|process| process.api).context("a port")?;
     let ask = |text: &str| {
         let chat = json!({ "model": "owner/lurking", "max_tokens": 1, "messages": [{ "role": "user", "content": text }] });
-        post_json(&address, "/v1/chat/completions", &chat.to_string())
+        post_json_within(TIMEOUT, &address, "/v1/chat/completions", &chat.to_string())
     };
+
     for (word, _) in ATTACKS {
-        let (status, answer) = ask(word)?;
+        let (status, answer) = thread::scope(|scope| {
+            let request = scope.spawn(|| ask(word));
+
+            cluster.wait_for("the answer", |_| {
+                for pid in template_processes(node).into_iter().flatten().filter(|_| word == "time") {
+                    // The process may have just ended.
+                    let _ = shorten_cpu_limit(pid);
+                }
+                request.is_finished()
+            })?;
+
+            request.join().unwrap()
+        })?;
+
         assert!(status == 400 && answer.contains(ABORTED), "{word}: {answer}");
         assert_eq!(ask("hello")?.0, 200, "after {word}");
     }
+
     let idle = template_processes(node)?;
     assert!(!idle.is_empty());
     idle.into_iter().try_for_each(|pid| kill_process(pid, Signal::KILL))?;

@@ -4,13 +4,29 @@
 
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::TestCluster;
-use helixflow_tests::program::{check_refusal, run, stderr_of};
+use helixflow_tests::program::{check_refusal, run, stderr_of, stdout_of};
 use serde_json::Value;
+
+/// Returns the id and the address of each process.
+fn identities(status: &Value) -> Vec<(&Value, &Value)> {
+    let processes =
+        ["coordinators", "nodes"].into_iter().filter_map(|kind| status[kind].as_array()).flatten();
+    processes.map(|process| (&process["id"], &process["grpc"])).collect()
+}
+
+/// Asks the last coordinator, after an address at which nothing listens.
+fn answer(cluster: &TestCluster) -> Result<String> {
+    let endpoints = format!("127.0.0.1:1,{}", cluster.endpoints()?[2]);
+    stdout_of(run(&["generate", "Hello", "--max-tokens=8", "--temperature=0", "--endpoint", &endpoints])?)
+}
 
 #[test]
 fn every_promise_holds_while_each_process_is_killed_in_turn() -> Result<()> {
     let cluster = TestCluster::start(&["--nodes", "2", "--threads", "1"])?;
     let before = cluster.record()?;
+    let status_before = cluster.status()?;
+    let answer_before = answer(&cluster)?;
+
     let output = cluster.run(&["chaos", "kill-each", "--clients", "2", "--json"])?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{stdout}{}", stderr_of(&output));
@@ -23,8 +39,22 @@ fn every_promise_holds_while_each_process_is_killed_in_turn() -> Result<()> {
     for process in before.processes {
         let now = cluster.process(&process.id)?;
         assert_ne!(now.pid, process.pid, "{} was killed and runs again", process.id);
-        assert_eq!(now.grpc, process.grpc, "{} kept its address", process.id);
+        assert_eq!((now.grpc, now.http), (process.grpc, process.http), "{} kept its addresses", process.id);
+        assert_eq!(
+            cluster.output().matches(&format!("{} ended with", process.id)).count(),
+            1,
+            "{}",
+            cluster.output()
+        );
     }
+
+    // Wait for the status, since a restarted coordinator may still be applying its log.
+    let has_same_replicas = |status: &Value| status["models"] == status_before["models"];
+    let status = cluster
+        .wait_for_some("the same replicas", |cluster| cluster.status().ok().filter(has_same_replicas))?;
+
+    assert_eq!(identities(&status), identities(&status_before));
+    assert_eq!(answer(&cluster)?, answer_before);
 
     Ok(())
 }

@@ -405,6 +405,7 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
 }
 
 #[test]
+#[ignore = "measures the pauses of kills that the test above checks: make verify-streams"]
 fn a_lone_stream_goes_on_after_its_processes_are_killed() -> Result<()> {
     let cluster = TestCluster::start(&["--allow-faults", "--threads", "1"])?;
     let runtime = tokio::runtime::Runtime::new()?;

@@ -55,6 +55,17 @@ fn folders_and_files_have_descriptive_names() {
 }
 
 #[test]
+fn only_the_commands_for_experiments_and_benchmarks_import_chaos() {
+    let importers = ["cli/src/commands/chaos", "cli/src/commands/bench/", "cli/src/manual.rs"];
+    let files = checkout().unwrap();
+
+    for file in files.iter().filter(|file| file.path.starts_with("cli/src/")) {
+        let may_import = importers.iter().any(|prefix| file.path.starts_with(prefix));
+        assert!(may_import || !file.text.contains("helixflow_chaos"), "{} imports chaos", file.path);
+    }
+}
+
+#[test]
 fn nothing_is_marked_as_unfinished() {
     assert_none(checkout().unwrap().iter().flat_map(rules::is_finished));
 }

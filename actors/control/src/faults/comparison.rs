@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    ClockReasons, GpuCause, GpuCauseKind, GpuReading, MegaHertz, SchedulingState, UnixMillis,
+    ClockReasons, GpuCause, GpuCauseKind, GpuReading, MegaHertz, SchedulingState, UnixMillis, median,
 };
 use serde::{Deserialize, Serialize};
 
@@ -70,10 +70,7 @@ fn pcie_width(reading: &GpuReading) -> Option<u8> {
 
 fn median_clock(readings: &[&GpuReading]) -> Option<MegaHertz> {
     let busy = readings.iter().filter(|reading| is_busy(reading));
-    let mut clocks: Vec<MegaHertz> = busy.filter_map(|reading| reading.core_clock.live()).collect();
-    clocks.sort_unstable();
-
-    clocks.get(clocks.len() / 2).copied()
+    median(busy.filter_map(|reading| reading.core_clock.live()).collect())
 }
 
 fn lower_quartile(values: impl Iterator<Item = u8>) -> Option<u8> {

@@ -1,7 +1,8 @@
 //! Invariants of the cluster: killed processes return with their identity, and the replicated state stays valid.
 
+use helixflow_env::cluster_file::ProcessRole;
+
 use super::BrokenInvariant;
-use crate::cluster_file::ProcessRole;
 use crate::kill_each::history::{History, Kill};
 use crate::kill_each::plan::RECOVERY_BOUND;
 use crate::target::Snapshot;

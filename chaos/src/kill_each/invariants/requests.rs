@@ -1,7 +1,8 @@
 //! Invariants of the requests: each ends, answers are reproducible, and failures follow only from a kill.
 
+use helixflow_env::cluster_file::ProcessRole;
+
 use super::BrokenInvariant;
-use crate::cluster_file::ProcessRole;
 use crate::kill_each::history::{History, Kill};
 use crate::kill_each::plan::{DEADLINE, FAILURE_WINDOW};
 use crate::load::{RequestOutcome, RequestRecord};

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster_file::{ProcessRecord, ProcessRole};
+use helixflow_env::cluster_file::{ProcessRecord, ProcessRole};
+
 use crate::kill_each::history::{History, Kill, Recovery};
 use crate::load::{CompleteAnswer, RequestOutcome, RequestRecord};
 use crate::target::{NodeView, Snapshot};

@@ -6,7 +6,6 @@ use helixflow_proto::v1::BatchProgress;
 use serde_json::{Value, json};
 
 use super::is_no_admin;
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::{terminal, time};
 
@@ -35,7 +34,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
     });
 
-    let mut batches = listed.map_err(with_upgrade_advice)?;
+    let mut batches = listed?;
     batches.retain(|batch| {
         args.tenant.iter().all(|tenant| *tenant == batch.tenant) && !(args.unfinished && batch.has_ended)
     });

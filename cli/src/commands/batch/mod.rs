@@ -22,7 +22,6 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::progress::Progress;
 use crate::output::terminal;
@@ -99,7 +98,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Wait { id, options } => finish(&id, &options),
         Command::Cancel { id, target } => {
             let connection = target.open()?;
-            let batch = connection.wait(cancel(&connection.client, &id)).map_err(with_upgrade_advice)?;
+            let batch = connection.wait(cancel(&connection.client, &id))?;
             terminal::line(format_args!(
                 "{id} is {}; for its tenant, `helixflow batch wait {id}` prints its results",
                 batch.status
@@ -114,9 +113,9 @@ fn has_code(error: &ClientError, codes: &[Code]) -> bool {
     error.status().is_some_and(|status| codes.contains(&status.code()))
 }
 
-/// Whether a call for admins has failed because the caller is none, or the coordinator lacks it.
+/// Whether a call for admins has failed because the caller is none.
 fn is_no_admin(error: &ClientError) -> bool {
-    has_code(error, &[Code::PermissionDenied, Code::Unimplemented])
+    has_code(error, &[Code::PermissionDenied])
 }
 
 async fn cancel(client: &Client, id: &str) -> Result<BatchProgress, ClientError> {
@@ -135,7 +134,7 @@ fn adopt(is_confirmed: bool, target: &Target) -> anyhow::Result<ExitCode> {
     }
 
     let connection = target.open()?;
-    connection.wait(connection.client.adopt_batch_files()).map_err(with_upgrade_advice)?;
+    connection.wait(connection.client.adopt_batch_files())?;
     terminal::line(
         "this cluster owns all batch files in its object store, and removes those that it does not list",
     )?;
@@ -182,13 +181,8 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
     let connection = options.target.open()?;
     let name = file.file_name().unwrap_or_default().to_string_lossy();
 
-    let running = match (!again)
-        .then(|| connection.wait(connection.client.running_batch_of(text.as_bytes())))
-        .transpose()
-    {
-        Err(error) if has_code(&error, &[Code::Unimplemented]) => None,
-        running => running?.flatten(),
-    };
+    let running =
+        if again { None } else { connection.wait(connection.client.running_batch_of(text.as_bytes()))? };
 
     if let Some(BatchProgress { id, .. }) = running {
         terminal::message(format_args!(
@@ -202,7 +196,7 @@ fn submit(file: &Path, again: bool, options: &Options) -> anyhow::Result<String>
         Err(error) if error.status().and_then(invalid_field).as_deref() == Some("endpoint") => {
             bail!("line {line}: correct its url: {error}")
         }
-        Err(error) => return Err(with_upgrade_advice(error)),
+        Err(error) => return Err(error.into()),
     };
 
     terminal::message(format_args!(
@@ -265,7 +259,7 @@ async fn wait(client: &Client, id: &str, limit: Option<Duration>) -> anyhow::Res
             }
             Err(error) if has_code(&error, &[Code::ResourceExhausted]) && began.elapsed() < PATIENCE => {}
             Err(_) if answered.is_some_and(|at: Instant| at.elapsed() < PATIENCE) => {}
-            Err(error) => return Err(with_upgrade_advice(error)),
+            Err(error) => return Err(error.into()),
         }
 
         ensure!(

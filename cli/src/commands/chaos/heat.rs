@@ -47,7 +47,7 @@ pub(crate) fn run(args: &HeatArgs) -> anyhow::Result<ExitCode> {
     let options = options(args);
     let rows = args.rows.as_ref().unwrap_or(&args.output);
     make_folders(env.disk.as_ref(), &args.output, rows)?;
-    let study = study(&options, env.disk.as_ref(), &mut super::show_progress())?;
+    let study = study(&options, &mut super::show_progress())?;
     write(&study, env.disk.as_ref(), &args.output, rows)?;
 
     if args.json {

@@ -16,7 +16,6 @@ use helixflow_env::certificates::CERTIFICATE_LIFE;
 use helixflow_env::config::expand_path;
 use helixflow_proto::v1::CoordinatorMember;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
 
@@ -143,8 +142,7 @@ pub(crate) fn parse_replica(text: &str) -> Result<u64, &'static str> {
 
 fn stop_unknown(replicas: Vec<u64>, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
-    let stopped =
-        connection.wait(connection.client.stop_unknown_engines(replicas)).map_err(with_upgrade_advice)?;
+    let stopped = connection.wait(connection.client.stop_unknown_engines(replicas))?;
     if stopped.is_empty() {
         terminal::message("there is no unknown engine");
     }

@@ -10,16 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use clap::ValueHint;
 use helixflow_client::{Client, ClientError};
 use helixflow_env::config::expand_path;
 use helixflow_model::Quantization;
-use helixflow_proto::compatibility::outdated;
 use helixflow_proto::error::{awaits_pull, invalid_field};
 use helixflow_proto::v1::{ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
 use serde_json::json;
-use tonic::Code;
 
 use self::file::DeploymentFile;
 use crate::commands::model::find_local;
@@ -166,7 +164,7 @@ async fn send(
     let dry_run = ApplyDeploymentsRequest { dry_run: true, ..request.clone() };
     after_pull(|| client.apply_deployments(dry_run.clone())).await.map_err(located)?;
 
-    client.set_power_budgets(budgets.clone()).await.map_err(with_upgrade_advice)?;
+    client.set_power_budgets(budgets.clone()).await?;
     let applied = after_pull(|| client.apply_deployments(request.clone())).await;
     applied.context("the power budgets are set, but the deployments are not: apply the file again")
 }
@@ -232,19 +230,7 @@ pub(crate) async fn exported(client: &Client, as_json: bool) -> anyhow::Result<S
 }
 
 async fn current(client: &Client) -> anyhow::Result<Vec<Deployment>> {
-    Ok(client
-        .deployments()
-        .await
-        .map_err(with_upgrade_advice)?
-        .into_iter()
-        .filter_map(|status| status.deployment)
-        .collect())
-}
-
-/// Explains the error of a coordinator that lacks a method of the previous release.
-pub(crate) fn with_upgrade_advice(error: ClientError) -> anyhow::Error {
-    let is_outdated = error.status().is_some_and(|status| status.code() == Code::Unimplemented);
-    if is_outdated { anyhow!(outdated("the coordinator")) } else { error.into() }
+    Ok(client.deployments().await?.into_iter().filter_map(|status| status.deployment).collect())
 }
 
 /// Returns the key in a deployment file that a refusal concerns, and the problem.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::ValueHint;
 use helixflow_env::Env;
-use helixflow_env::config::{decode, expand_path};
+use helixflow_env::config::expand_path;
 
-use crate::output::terminal::{self, shell_word};
+use crate::output::terminal::{self};
 use upgrade::Upgrade;
 
 /// Where the binary is installed.
@@ -164,25 +164,6 @@ impl System {
         self.path(&format!("/etc/helixflow/{}.toml", service.name()))
     }
 
-    /// Refuses a coordinator of an earlier release whose data is where the service must not write.
-    fn check_data_dir(&self, env: &Env) -> anyhow::Result<()> {
-        let file = self.config(Service::Coordinator);
-        let wanted = "/var/lib/helixflow/coordinator";
-        let known = env.disk.read(&file).and_then(decode).ok();
-        let known = known.and_then(|text| text.parse::<toml::Table>().ok()).unwrap_or_default();
-        match known.get("data_dir").and_then(toml::Value::as_str) {
-            Some(dir) if Path::new(dir) != Path::new(wanted) => {
-                bail!(
-                    "{0} keeps its data in {dir}, and the service may write only to {wanted}: stop the coordinator, run `mv {1} {wanted}`, \
-                 correct data_dir in {0}, and repeat this command",
-                    file.display(),
-                    shell_word(dir)
-                )
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn write(&self, env: &Env, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
         let path = self.path(path);
         if self.dry_run {
@@ -232,6 +213,7 @@ pub(crate) fn install(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     }
 
     let upgrade = Upgrade::plan(system, &env, &program);
+    upgrade.check_releases()?;
     if !args.force {
         upgrade.check_other_coordinators()?;
     }
@@ -251,10 +233,6 @@ pub(crate) fn install(args: &InstallArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn install_files(system: &System, services: &[Service], env: &Env, program: &Path) -> anyhow::Result<()> {
-    if services.contains(&Service::Coordinator) {
-        system.check_data_dir(env)?;
-    }
-
     if program != system.path(BINARY) {
         let bytes = env.disk.read(program).with_context(|| format!("reading {}", program.display()))?;
         system.write(env, BINARY, &bytes, 0o755)?;

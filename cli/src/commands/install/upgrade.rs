@@ -1,4 +1,4 @@
-//! The upgrade of the services that run on this machine: each gets the new binary in the gentlest way that its process knows.
+//! The upgrade of the services that run on this machine: each gets the new binary without a failed request or a start of an engine.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use helixflow_coordinator::{CoordinatorConfig, can_reload};
+use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
 use helixflow_env::net::{HttpClient, read_body};
 use helixflow_node::NodeConfig;
-use rustix::process::Signal;
+use helixflow_proto::hello::check_release;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Service, System, gate};
@@ -27,7 +27,8 @@ const MAX_REASON_BYTES: usize = 1 << 16;
 /// A service with a process.
 struct RunningService {
     service: Service,
-    pid: u32,
+    /// The binary of the process, which can be read and run even after its file is replaced.
+    program: PathBuf,
     /// Whether the process has another binary than the one that is being installed.
     is_outdated: bool,
 }
@@ -46,7 +47,7 @@ impl<'a> Upgrade<'a> {
             let running_program = PathBuf::from(format!("/proc/{pid}/exe"));
             let is_outdated = env.disk.read(&running_program).ok() != env.disk.read(program).ok();
 
-            Some(RunningService { service, pid, is_outdated })
+            Some(RunningService { service, program: running_program, is_outdated })
         };
 
         Self { system, env, running: Service::ALL.into_iter().filter_map(find).collect() }
@@ -62,6 +63,20 @@ impl<'a> Upgrade<'a> {
 
     fn outdated(&self) -> impl Iterator<Item = &RunningService> {
         self.running.iter().filter(|running| running.is_outdated)
+    }
+
+    /// Refuses to replace a running service that is too old for a rolling upgrade. The rest of its cluster would refuse the new process.
+    pub(super) fn check_releases(&self) -> anyhow::Result<()> {
+        for RunningService { service, program, .. } in self.outdated() {
+            let output = Command::new(program).arg("--version").output();
+            let output = output.with_context(|| format!("asking {} for its release", unit_name(*service)))?;
+
+            // For example, "helixflow 0.1.6 (48a84c3e)".
+            let version = String::from_utf8_lossy(&output.stdout);
+            check_release(service.name(), version.split_whitespace().nth(1).unwrap_or_default())?;
+        }
+
+        Ok(())
     }
 
     /// Refuses the upgrade of a coordinator while the cluster lacks another one.
@@ -92,7 +107,7 @@ impl<'a> Upgrade<'a> {
 
     /// Gives each outdated service the installed binary, and waits until it has rejoined.
     pub(super) fn run(&self, limit: Duration) -> anyhow::Result<()> {
-        for RunningService { service, pid, is_outdated } in &self.running {
+        for RunningService { service, is_outdated, .. } in &self.running {
             let unit = unit_name(*service);
             if !is_outdated {
                 terminal::line(format_args!("{unit} runs this binary already"))?;
@@ -101,7 +116,7 @@ impl<'a> Upgrade<'a> {
 
             let probes = match service {
                 Service::Coordinator => self.replace_coordinator(&unit)?,
-                Service::Node => self.replace_node(&unit, *pid)?,
+                Service::Node => self.replace_node(&unit)?,
             };
             if self.system.dry_run {
                 continue;
@@ -122,35 +137,21 @@ impl<'a> Upgrade<'a> {
     /// Returns the port of the coordinator's probes.
     fn replace_coordinator(&self, unit: &str) -> anyhow::Result<SocketAddr> {
         let config = self.coordinator_config()?;
-        let verb = if can_reload(&config.data_dir) { "reload" } else { "restart" };
 
         self.system
-            .call("systemctl", &[verb, unit])
+            .call("systemctl", &["reload", unit])
             .with_context(|| format!("`journalctl -u {unit}` has the cause"))?;
         Ok(config.http.listen)
     }
 
     /// Returns the port of the node's probes. A node whose configuration is invalid would not start again, and is left running.
-    fn replace_node(&self, unit: &str, pid: u32) -> anyhow::Result<SocketAddr> {
+    fn replace_node(&self, unit: &str) -> anyhow::Result<SocketAddr> {
         let file = self.system.config(Service::Node);
         let config = NodeConfig::load(self.env.disk.as_ref(), &file).map_err(hide_keys)?;
 
-        // The signal of a restart would kill a node of 0.1.5 in the middle of its streams.
-        let status = self.env.disk.read(format!("/proc/{pid}/status").as_ref()).unwrap_or_default();
-        let verbs = if catches_restart_signal(&String::from_utf8_lossy(&status)) {
-            &["restart"][..]
-        } else {
-            terminal::message(format_args!(
-                "{unit} is of release 0.1.5 or earlier, so its engines start once more"
-            ));
-            &["stop", "start"]
-        };
-
-        for verb in verbs {
-            self.system
-                .call("systemctl", &[verb, unit])
-                .with_context(|| format!("`journalctl -u {unit}` has the cause"))?;
-        }
+        self.system
+            .call("systemctl", &["restart", unit])
+            .with_context(|| format!("`journalctl -u {unit}` has the cause"))?;
         Ok(config.http.listen)
     }
 }
@@ -165,14 +166,6 @@ fn main_pid(service: Service) -> Option<u32> {
         .args(["show", "--value", "--property=MainPID", &unit_name(service)])
         .output();
     String::from_utf8(shown.ok()?.stdout).ok()?.trim().parse().ok().filter(|pid| *pid > 0)
-}
-
-/// Reads from the text of `/proc/PID/status` whether a process handles SIGUSR2.
-fn catches_restart_signal(status: &str) -> bool {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    let mask = mask.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
-
-    mask & (1 << (Signal::USR2.as_raw() - 1)) != 0
 }
 
 async fn wait_until_rejoined(unit: &str, mut address: SocketAddr, limit: Duration) -> anyhow::Result<()> {
@@ -219,15 +212,4 @@ async fn waits_for(client: &HttpClient, address: SocketAddr) -> anyhow::Result<O
 
     let body = read_body(response.into_body(), MAX_REASON_BYTES).await.map_err(anyhow::Error::from_boxed)?;
     Ok(Some(terminal::escape(String::from_utf8_lossy(&body).trim())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_that_knows_only_sigterm_is_told_from_one_that_can_restart() {
-        assert!(!catches_restart_signal("SigIgn:\t0000000000001800\nSigCgt:\t0000000100014442\n"));
-        assert!(catches_restart_signal("SigIgn:\t0000000000001000\nSigCgt:\t0000000100014c42\n"));
-    }
 }

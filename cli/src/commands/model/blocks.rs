@@ -3,13 +3,12 @@
 use helixflow_proto::v1::RequestBlock;
 use serde_json::{Value, json};
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::{terminal, time};
 
 pub(super) fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
-    let blocks = connection.wait(connection.client.blocks()).map_err(with_upgrade_advice)?;
+    let blocks = connection.wait(connection.client.blocks())?;
 
     if as_json {
         let blocks: Vec<Value> = blocks.iter().map(to_json).collect();
@@ -31,7 +30,7 @@ pub(super) fn list(as_json: bool, target: &Target) -> anyhow::Result<()> {
 
 pub(super) fn lift(ids: Vec<String>, target: &Target) -> anyhow::Result<()> {
     let connection = target.open()?;
-    let lifted = connection.wait(connection.client.lift_blocks(ids)).map_err(with_upgrade_advice)?;
+    let lifted = connection.wait(connection.client.lift_blocks(ids))?;
     if lifted.is_empty() {
         terminal::message("no request is blocked");
     }

@@ -4,7 +4,6 @@ use helixflow_model::Bytes;
 use helixflow_proto::v1::{CapacityChange, CapacityForecast, CapacityScenario, ForecastCapacityRequest};
 use serde_json::{Value, json};
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::output::{terminal, time};
 
@@ -37,8 +36,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     };
 
     let connection = args.target.open()?;
-    let forecasts =
-        connection.wait(connection.client.forecast_capacity(request)).map_err(with_upgrade_advice)?;
+    let forecasts = connection.wait(connection.client.forecast_capacity(request))?;
 
     if args.json {
         let forecasts: Vec<Value> = forecasts.iter().map(to_json).collect();

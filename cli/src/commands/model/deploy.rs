@@ -16,7 +16,7 @@ use super::cache_options::describe_proposals;
 use super::engine_options::EngineOptions;
 use super::scale::LimitArgs;
 use super::source::{FoundModel, find, find_local, has_reason, quantization_parser};
-use crate::commands::deployment::{after_pull, invalid_setting, report, wait, with_upgrade_advice};
+use crate::commands::deployment::{after_pull, invalid_setting, report, wait};
 use crate::commands::plan;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
@@ -155,7 +155,7 @@ impl Source {
         let may_inherit = self.quantize.is_none() && self.engine.is_none() && !found.is_gguf();
         edit.local_models.push(found.attach_to(&edit.name, &mut edit.model));
 
-        let deployed = current(client, &edit.name).await.map_err(with_upgrade_advice)?;
+        let deployed = current(client, &edit.name).await?;
         let inherited = deployed.and_then(|deployed| Quantization::from_name(&deployed.quantization));
         if inherited.is_some() && may_inherit {
             let quantized = FoundModel(find(&self.model, inherited).await?);
@@ -254,7 +254,7 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
 pub(super) fn roll_back(id: &str, allow_downtime: bool, target: &Target) -> anyhow::Result<ExitCode> {
     let connection = target.open()?;
     let client = &connection.client;
-    let version = connection.wait(client.roll_back(id)).map_err(with_upgrade_advice)?;
+    let version = connection.wait(client.roll_back(id))?;
 
     if allow_downtime {
         let edit =
@@ -336,5 +336,5 @@ pub(super) fn only(answer: &ApplyDeploymentsResponse) -> anyhow::Result<&Applied
 
 /// Leaves out the key of a deployment file, which these commands do not have.
 pub(super) fn refusal(error: ClientError) -> anyhow::Error {
-    invalid_setting(&error).map_or_else(|| with_upgrade_advice(error), |(_, problem)| anyhow!(problem))
+    invalid_setting(&error).map_or_else(|| error.into(), |(_, problem)| anyhow!(problem))
 }

@@ -8,7 +8,6 @@ use helixflow_proto::v1::{Fence, ReplicaPhase, RestartModelRequest, StatusRespon
 use tokio::time::{Instant, sleep};
 
 use crate::commands::cluster::parse_replica;
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::output::terminal;
 
@@ -60,7 +59,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         max_unavailable: args.max_unavailable,
         cancel: args.cancel,
     };
-    let replicas = connection.wait(connection.client.restart_model(request)).map_err(with_upgrade_advice)?;
+    let replicas = connection.wait(connection.client.restart_model(request))?;
 
     if replicas.is_empty() {
         terminal::message(format_args!("no replica of {} waits for a restart", args.id));

@@ -5,7 +5,7 @@ use helixflow_proto::v1::{Autoscaling, EditDeploymentRequest, ScaleModelRequest}
 
 use super::deploy::{change_of, only, refusal};
 use super::served_versions;
-use crate::commands::deployment::{report, with_upgrade_advice};
+use crate::commands::deployment::report;
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::output::terminal;
@@ -60,7 +60,7 @@ fn set_replicas(connection: &ClusterConnection, args: &Args, replicas: u32) -> a
         return plan::dry_run(connection, vec![Change::ScaleModel(request)]);
     }
 
-    let all = connection.wait(connection.client.deployments()).map_err(with_upgrade_advice)?;
+    let all = connection.wait(connection.client.deployments())?;
     let mut current =
         all.into_iter().filter(|status| status.version == version).filter_map(|status| status.deployment);
     let deployment = current.find(|deployment| deployment.name == *id);

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use helixflow_chaos::cluster_file::ProcessRole;
 use helixflow_env::Env;
+use helixflow_env::cluster_file::ProcessRole;
 use helixflow_node::ActorReport;
 use serde::Serialize;
 use serde_json::json;

@@ -7,7 +7,6 @@ use helixflow_model::{GpuReport, SchedulingState};
 use helixflow_proto::shown::{ShownNode, ShownStatus};
 use serde::Serialize;
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::context::subject::parse_node;
 use crate::output::terminal::{self, escape};
@@ -51,8 +50,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let node = node.with_context(|| format!("there is no {name}: `helixflow status` lists the nodes"))?;
     let gpu = args.gpu.as_deref().map(|gpu| find_gpu(node, gpu)).transpose()?;
 
-    let response = connection
-        .wait(async { connection.client.recheck_gpus(args.node, gpu).await.map_err(with_upgrade_advice) })?;
+    let response = connection.wait(connection.client.recheck_gpus(args.node, gpu))?;
 
     let number = |id: &str| node.gpus.iter().position(|gpu| gpu.id == id);
     let mut gpus = Vec::new();

@@ -7,7 +7,6 @@ use anyhow::{Context, ensure};
 use helixflow_client::Client;
 use tokio::time::{Instant, sleep};
 
-use crate::commands::deployment::with_upgrade_advice;
 use crate::context::endpoint::Target;
 use crate::context::subject::parse_node;
 use crate::output::progress::Progress;
@@ -36,7 +35,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let connection = args.target.open()?;
     for node in &args.nodes {
         connection.wait(wait_until_lost(&connection.client, *node))?;
-        connection.wait(connection.client.remove_node(*node)).map_err(with_upgrade_advice)?;
+        connection.wait(connection.client.remove_node(*node))?;
         terminal::line(format_args!("node-{node} is removed"))?;
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use comfy_table::Table;
+use helixflow_model::in_words;
 use helixflow_node::ActorReport;
 
 use crate::output::terminal::table;
@@ -33,19 +34,9 @@ fn add_row(table: &mut Table, prefix: &str, actor: &ActorReport) {
         state.to_string(),
         mailbox.to_string(),
         restarts.unwrap_or_else(|| "–".to_owned()),
-        duration_text(Duration::from_millis(*doing_for_ms)),
+        in_words(Duration::from_millis(*doing_for_ms)),
         doing.clone(),
     ]);
-}
-
-/// A duration in a suitable unit.
-fn duration_text(time: Duration) -> String {
-    let seconds = time.as_secs();
-    match seconds {
-        0..60 => format!("{:.1} s", time.as_secs_f64()),
-        60..3600 => format!("{} min", seconds / 60),
-        _ => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
-    }
 }
 
 #[cfg(test)]
@@ -75,6 +66,6 @@ mod tests {
         assert_eq!(lines.len(), 3, "{text}");
         assert!(lines[0].starts_with("supervisor"), "{text}");
         assert!(lines[1].starts_with("├─ board gpu-0") && lines[2].starts_with("└─ board gpu-1"), "{text}");
-        assert!(lines[1].contains("2 of 10 in 60 s") && lines[1].ends_with("1 min   works"), "{text}");
+        assert!(lines[1].contains("2 of 10 in 60 s") && lines[1].ends_with("90 s   works"), "{text}");
     }
 }

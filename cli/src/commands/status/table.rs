@@ -307,7 +307,7 @@ mod tests {
                 role: "leader".to_owned(),
                 storage: None,
             }],
-            violations: vec!["a layer is missing".to_owned()],
+            shortfalls: vec!["it fits nowhere".to_owned()],
             ..Default::default()
         };
 
@@ -315,6 +315,6 @@ mod tests {
         assert!(text.contains("leader none"), "{text}");
         assert!(text.contains("possibly stale, no contact with a majority yet"), "{text}");
         assert!(text.contains("coordinator-1 (answers)"), "{text}");
-        assert!(text.contains("violation: a layer is missing"), "{text}");
+        assert!(text.contains("not placed: it fits nowhere"), "{text}");
     }
 }

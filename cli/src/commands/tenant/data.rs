@@ -65,17 +65,7 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     let keys: Vec<_> =
         keys.map(|key| json!({ "id": key.id, "expires_unix_ms": key.expires_unix_ms })).collect();
 
-    let mut people = match connection.wait(connection.client.people()) {
-        // A coordinator of an earlier release has no console.
-        Err(error)
-            if error
-                .status()
-                .is_some_and(|status| status.code() == helixflow_client::Code::Unimplemented) =>
-        {
-            Vec::new()
-        }
-        people => people?,
-    };
+    let mut people = connection.wait(connection.client.people())?;
     people.retain(|person| person.tenant == tenant.as_str());
 
     let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: true };

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use helixflow_chaos::cluster_file::{ProcessRecord, ProcessRole};
 use helixflow_env::Env;
+use helixflow_env::cluster_file::{ProcessRecord, ProcessRole};
 use helixflow_env::net::{Listener, pick_free_ports};
 use helixflow_model::{ClusterId, Region};
 use serde::{Deserialize, Serialize};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use helixflow_chaos::cluster_file::{ClusterFile, ProcessRecord, ProcessRole};
-use helixflow_chaos::injection::FAULT_FILE;
+use helixflow_env::cluster_file::{ClusterFile, ProcessRecord, ProcessRole};
+use helixflow_env::injection::FAULT_FILE;
 use helixflow_env::{Env, disk};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;

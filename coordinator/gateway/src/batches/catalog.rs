@@ -62,7 +62,7 @@ fn find_batch(
     })
 }
 
-/// Returns a batch as gRPC has it. Clients of 0.1.4 download no results if `errors` has any, so it has only those of the file's lines.
+/// Returns a batch as gRPC has it. `errors` has the problems of the file's lines, and `reason` those of the whole batch.
 pub(crate) fn progress(batch: &BatchRecord) -> BatchProgress {
     let [output_file_id, error_file_id] = batch.result_files().map(|file| Some(file?.id));
     let [completed, failed] = batch.results.lines;
@@ -155,10 +155,10 @@ impl Batches {
         let state = self.state();
         let (id, parts) = self.new_content(&state, &context.tenant);
         let created = self.now();
-        let details = state.stores_batch_details().then(|| ResultDetails {
+        let details = ResultDetails {
             error_parts: self.new_content(&state, &context.tenant).1,
             ..ResultDetails::default()
-        });
+        };
 
         let batch = BatchRecord {
             id: format!("batch_{id}"),
@@ -172,8 +172,8 @@ impl Batches {
             created,
             deadline: UnixMillis(created.0 + window.as_millis() as u64),
             result_life_ms,
-            input_bytes: details.as_ref().map(|_| file.bytes),
-            results: BatchResults { parts, details, ..BatchResults::default() },
+            input_bytes: Some(file.bytes),
+            results: BatchResults { parts, details: Some(details), ..BatchResults::default() },
             ..BatchRecord::default()
         };
         self.change(BatchChange::AddBatch(Box::new(batch.clone()))).await.map(|_| batch)
@@ -205,11 +205,7 @@ impl Batches {
             return Ok(batch);
         }
 
-        let step = if tenant.is_none() && state.stores_batch_details() {
-            BatchStep::CancelAsAdmin
-        } else {
-            BatchStep::Cancel
-        };
+        let step = if tenant.is_none() { BatchStep::CancelAsAdmin } else { BatchStep::Cancel };
         find_batch(&*self.change(BatchChange::Step(batch.id, step)).await?, tenant, id)
     }
 

@@ -41,7 +41,7 @@ impl Batches {
             .batches
             .get(id)
             .is_some_and(|batch| batch.waiting_reason.as_deref() != waiting_reason);
-        if is_new && state.stores_batch_details() {
+        if is_new {
             let _ = self
                 .change(BatchChange::Step(
                     id.to_owned(),
@@ -97,10 +97,7 @@ async fn run_lines(runner: &Arc<Runner>, mut batch: BatchRecord) -> Result<(), R
         return results.step(BatchStep::End(BatchEnd::Failed, problems)).await.map(drop);
     }
 
-    if runner.batches.state().stores_batch_details() {
-        results.step(BatchStep::SetModel(model.clone())).await?;
-    }
-
+    results.step(BatchStep::SetModel(model.clone())).await?;
     results.step(BatchStep::Start(requests)).await?;
     LinePool::new(Arc::clone(runner), results, model).run().await
 }

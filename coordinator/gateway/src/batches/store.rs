@@ -117,8 +117,7 @@ impl Batches {
     /// Returns a new id, and empty content for it.
     pub(super) fn new_content(&self, state: &ClusterState, tenant: &TenantId) -> (String, FileParts) {
         let id = format!("{:0TIME_DIGITS$x}{:016x}", self.now().0, self.setup.env.random.next_u64());
-        let mark = state.stores_batch_details().then(|| format!("_{:x}", state.batches().store.lineage));
-        let owner = format!("{}_{id}{}", tenant_prefix(tenant), mark.unwrap_or_default());
+        let owner = format!("{}_{id}_{:x}", tenant_prefix(tenant), state.batches().store.lineage);
         (id, FileParts { owner, writers: Vec::new() })
     }
 

@@ -45,8 +45,8 @@ pub(crate) struct OpenUpload {
     key: Option<KeyId>,
     parts: FileParts,
     deadline: Instant,
-    /// The bytes that it may store; `None` while a coordinator runs 0.1.4, whose state has no uploads.
-    granted: Option<u64>,
+    /// The bytes that it may store.
+    granted: u64,
     _memory: MemoryPermit,
 }
 
@@ -66,20 +66,16 @@ impl Batches {
             key: key.clone(),
             parts,
             deadline: Instant::now() + UPLOAD_TIMEOUT,
-            granted: state.stores_batch_details().then_some(PART_BYTES as u64),
+            granted: PART_BYTES as u64,
             _memory: ticket.reserve(TRANSFER_BYTES)?,
         };
 
-        if let Some(bytes) = upload.granted {
-            let owner = upload.parts.owner.clone();
-            let expires = UnixMillis(self.now().0 + 2 * UPLOAD_TIMEOUT.as_millis() as u64);
-            self.uploads.lock().insert(owner.clone());
-            self.change(BatchChange::BeginUpload(
-                Upload { owner, tenant, coordinator: self.setup.id, bytes, expires },
-                key,
-            ))
-            .await?;
-        }
+        let owner = upload.parts.owner.clone();
+        self.uploads.lock().insert(owner.clone());
+
+        let expires = UnixMillis(self.now().0 + 2 * UPLOAD_TIMEOUT.as_millis() as u64);
+        let record = Upload { owner, tenant, coordinator: self.setup.id, bytes: upload.granted, expires };
+        self.change(BatchChange::BeginUpload(record, key)).await?;
 
         Ok(upload)
     }
@@ -136,11 +132,10 @@ impl OpenUpload {
     fn wait_until_ended(&self) -> impl Future<Output = RequestError> + use<> {
         let mut changes = self.batches.setup.state.clone();
         let owner = self.parts.owner.clone();
-        let is_known = self.granted.is_some();
         async move {
             loop {
                 let known = changes.borrow_and_update().batches().upload(&owner).map(drop);
-                if let Some(refusal) = known.err().filter(|_| is_known) {
+                if let Err(refusal) = known {
                     return refused(&refusal);
                 }
                 if changes.changed().await.is_err() {
@@ -152,9 +147,9 @@ impl OpenUpload {
 
     /// `bytes` is the size of the upload with this part.
     async fn store(&mut self, part: &BatchPart, bytes: u64) -> Result<(), RequestError> {
-        if let Some(granted) = self.granted.as_mut().filter(|granted| **granted < bytes) {
-            *granted = bytes + QUOTA_STEP;
-            self.batches.change(BatchChange::GrowUpload(self.parts.owner.clone(), *granted)).await?;
+        if self.granted < bytes {
+            self.granted = bytes + QUOTA_STEP;
+            self.batches.change(BatchChange::GrowUpload(self.parts.owner.clone(), self.granted)).await?;
         }
         self.batches.put(&self.tenant, &self.parts.push(0), encode(part)).await
     }
@@ -163,9 +158,6 @@ impl OpenUpload {
     pub(crate) async fn finish(self, file: &BatchFile) -> Result<(), RequestError> {
         let file = file.clone();
         let key = self.key.clone();
-        if self.granted.is_none() {
-            return self.batches.change(BatchChange::AddFile(file, key)).await.map(drop);
-        }
 
         // The log of a cluster that has erased the tenant must not get its name again.
         self.batches.state().batches().upload(&file.parts.owner).map_err(|refusal| refused(&refusal))?;

@@ -80,7 +80,7 @@ impl CrashMemory {
             hash: request.hash().to_owned(),
             model: replica.model.clone(),
             until,
-            conversation: request.conversation().filter(|_| state.blocks_conversations()),
+            conversation: request.conversation(),
         };
 
         self.unshared.send_modify(|waiting| {

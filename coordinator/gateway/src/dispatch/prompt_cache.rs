@@ -105,7 +105,5 @@ fn hash_prompt(prompt: &Prompt, hashes: &mut PrefixHashes, messages: &mut Messag
             bytes.iter_mut().zip(ids).for_each(|(to, id)| *to = id.to_le_bytes());
             hashes.push(bytes.get(..ids.len()).unwrap_or_default().as_flattened());
         }),
-        // The deprecated forms, which no gateway writes.
-        _ => {}
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{ModelId, NodeId};
+use helixflow_model::{ModelId, NodeId, in_words};
 use helixflow_policy::attempts::AttemptFailure;
 use helixflow_policy::routing::NoReplica;
 use helixflow_proto::error::Reason;
@@ -51,11 +51,7 @@ pub(crate) fn scaled_to_zero(model: &ModelId) -> RequestError {
 
 /// Returns the error of a request for a model whose first replica needs about this long to be ready.
 pub(crate) fn starting(model: &ModelId, left: Duration) -> RequestError {
-    let time = match left.as_secs() {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds => format!("{} min", seconds.div_ceil(60)),
-    };
-
+    let time = in_words(left);
     let text = format!("model {model} is still loading, and should be ready in about {time}: retry then");
     RequestError::new(Reason::ModelLoading, text)
 }

@@ -25,8 +25,6 @@ pub(crate) struct RequestError {
     pub(crate) field: Option<String>,
     /// What to tell about the quota that it exceeds.
     pub(crate) quota: Option<Box<QuotaDetails>>,
-    /// Whether the request's engine has stalled.
-    pub(crate) is_stall: bool,
     /// The charge to the request's retry budget, if a replica had accepted the request.
     pub(crate) attempt_failure: Option<AttemptFailure>,
     /// Whether no other replica may be tried, whatever the reason.
@@ -53,7 +51,6 @@ impl RequestError {
             message: abridge(message.into(), MAX_MESSAGE_BYTES),
             field: None,
             quota: None,
-            is_stall: false,
             attempt_failure: None,
             is_final: false,
             has_openai_code: false,
@@ -108,7 +105,6 @@ impl From<Status> for RequestError {
         let reason = reason.unwrap_or_else(|| closest_reason(status.code()));
         Self {
             field: invalid_field(&status),
-            is_stall: is_stall(&status),
             attempt_failure: attempt_failure(&status),
             ..Self::new(reason, status.message())
         }

@@ -1,7 +1,7 @@
 //! Turns the calls that a client has not allowed into text, so that it never runs them. Pure.
 //!
-//! A node keeps the model from making such a call wherever it can. It cannot if the engine parses the answer, if the call stands at
-//! the end of unclosed reasoning, or if the node is of release 0.1.5 or earlier.
+//! A node keeps the model from making such a call wherever it can. It cannot if the engine parses the answer, or if the call stands at
+//! the end of unclosed reasoning.
 
 use std::collections::{BTreeMap, BTreeSet};
 

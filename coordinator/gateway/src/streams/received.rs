@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use helixflow_model::ReplicaId;
 use helixflow_policy::routing::{Candidate, ExpectedHit, pick_source};
-use helixflow_proto::v1::{
-    ChatRenderer, KvSource, PrefillPeer, Sampling, SentText, ShardGenerateRequest, TokenIds,
-};
+use helixflow_proto::v1::{KvSource, PrefillPeer, Sampling, SentText, ShardGenerateRequest, TokenIds};
 
 use super::transcript::Transcript;
 use crate::dispatch::Dispatch;
@@ -19,8 +17,6 @@ pub(super) struct Received {
     generated: Vec<TokenIds>,
     sent_text: Vec<SentText>,
     ended_choices: Vec<u32>,
-    /// Whether the node renders the prompt, which lets nodes of 0.1.3 extend it.
-    has_token_prompt: bool,
     /// Whether an attached engine has sent the latest tokens.
     pub(super) is_attached: bool,
     /// Whether the last replica still sends, so that the next one must compute the same tokens.
@@ -46,7 +42,6 @@ impl Received {
             generated: transcript.generated(),
             sent_text: transcript.sent_text(),
             ended_choices: transcript.ended().collect(),
-            has_token_prompt: start.renderer() == ChatRenderer::Node,
             is_attached: transcript.is_attached(),
             is_planned: false,
             may_change_version: false,
@@ -123,7 +118,6 @@ impl ClientRequest {
     ) -> ShardGenerateRequest {
         let AfterLoss { failover, is_unseeded, .. } = self.after_loss;
         let any_numerics = failover.allows_prefill() && !received.is_planned && received.has_tokens();
-        let is_plain = received.ended_choices.is_empty() && self.message.json_schema.is_empty();
         let Received { generated, sent_text, ended_choices, default_sampling, numerics_class, .. } = received;
         ShardGenerateRequest {
             // It is merged into the request's parameters. The start of a resumed stream is the client's word, and takes no defaults.
@@ -132,7 +126,6 @@ impl ClientRequest {
             sent_text,
             numerics_class,
             any_numerics,
-            extends_prompt: any_numerics && is_plain && received.has_token_prompt,
             ended_choices,
             is_unseeded: is_unseeded && !received.is_planned,
             heartbeats: true,

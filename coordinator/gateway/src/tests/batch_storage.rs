@@ -7,9 +7,9 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use helixflow_env::Env;
-use helixflow_model::{CoordinatorId, FeatureLevel, Incarnation};
-use helixflow_policy::state::{ClusterState, Command, Coordinator, TenantSettings};
-use serde_json::{Value, json};
+use helixflow_model::{CoordinatorId, Incarnation};
+use helixflow_policy::state::{ClusterState, Command, TenantSettings};
+use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -79,29 +79,6 @@ async fn deleted_answers_go_although_the_error_file_stays() {
         (parts_with(&gateway.env, US, "diagnosis"), gateway.content(&batch["error_file_id"]).await.len()),
         (0, 1)
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn batches_run_while_a_coordinator_has_the_previous_release_and_after_its_upgrade() {
-    let gateway = TestGateway::start([Behavior::AnswerAtPace(&["a"; 50])]).await;
-    let coordinator = gateway.state.borrow().coordinators()[&US].clone();
-    gateway.apply(Command::RegisterCoordinator {
-        id: US,
-        coordinator: Coordinator { level: FeatureLevel(11), ..coordinator },
-    });
-
-    let batch = gateway.after(3, &gateway.submit(COMPLETIONS, "m", 100).await).await;
-    gateway.apply(registration(region()));
-    gateway
-        .batches
-        .cancel_any(gateway.after(2, &batch).await["id"].as_str().unwrap().to_owned())
-        .await
-        .unwrap();
-
-    let batch = gateway.after(10, &batch).await;
-    let answers = gateway.content(&batch["output_file_id"]).await;
-    let rest = gateway.content(&batch["error_file_id"]).await;
-    assert_eq!((answers.len() + rest.len(), &batch["usage"]), (100, &Value::Null));
 }
 
 #[tokio::test(start_paused = true)]

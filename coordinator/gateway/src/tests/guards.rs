@@ -87,7 +87,7 @@ const TABLE: [(&str, Kind, &[&str]); 35] = [
     ("/helixflow.v1.DeploymentService/", Kind::ClusterView, &["ListDeployments"]),
     ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "EditDeployment", "RollBackDeployment", "SetRecipe", "ListRecipes"]),
     ("/helixflow.v1.OperationsService/", Kind::ClusterView, &["ListEvents", "ForecastCapacity"]),
-    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "SetPowerBudgets", "DescribeStorage", "ListUnreadyModels"]),
+    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "SetPowerBudgets", "ListUnreadyModels"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListWeights", "FetchWeights", "PruneWeights", "DescribeProcess", "KillEngine", "RecheckGpus", "ReadGpuRecording"]),
     ("/helixflow.v1.TelemetryService/", Kind::Cluster, &["Report"]),
     ("POST ", Kind::Work, &ALIASES),

@@ -193,7 +193,7 @@ impl FakeNode {
     }
 }
 
-/// An adapter that the node ignores, as an earlier release does.
+/// An adapter that the node ignores.
 pub(super) const IGNORED_ADAPTER: &str = "ignored";
 
 struct Service(Arc<Activity>);
@@ -391,7 +391,6 @@ impl ShardService for Service {
 
         let start = EmbedStart {
             has_unknown_tokens: false,
-            knows_options: true,
             model: "m".to_owned(),
             model_version: "1".to_owned(),
             prompt_tokens: texts.iter().map(|text| text.len() as u32).sum(),

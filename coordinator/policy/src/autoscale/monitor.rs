@@ -10,7 +10,7 @@ use helixflow_model::{
 use super::pool::PoolTracker;
 use super::tracker::{Placed, Sample, Tracker};
 use crate::placement::{PlacementInputs, PlacementPlan};
-use crate::state::{ClusterState, Command, Deployment, ModelKey, Replica};
+use crate::state::{ClusterState, Command, ModelKey, Replica};
 
 /// A gateway that has not reported for this long holds no requests.
 const REPORT_LIFETIME: Duration = Duration::from_secs(3);
@@ -73,10 +73,8 @@ impl ScalingMonitor {
         let reports: Vec<_> = reports.filter(|report| inputs.live.contains(&report.node)).collect();
         self.observe_pools(state, &reports, now);
 
-        let is_scaled = |deployment: &Deployment| {
-            deployment.spec.autoscaling.is_some() && (deployment.rollout.is_none() || state.scales_rollouts())
-        };
-        let scaled = || state.deployments().iter().filter(|(_, deployment)| is_scaled(deployment));
+        let scaled =
+            || state.deployments().iter().filter(|(_, deployment)| deployment.spec.autoscaling.is_some());
         let mut samples: BTreeMap<&ModelId, Sample<'_>> =
             scaled().map(|(name, _)| (name, Sample::default())).collect();
         self.take_requests(state, &mut samples, now);

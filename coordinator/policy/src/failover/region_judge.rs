@@ -31,7 +31,7 @@ pub fn judge_regions(state: &ClusterState, contacts: &BTreeMap<Region, RegionCon
         let status = next(record, *contact).filter(|_| !record.by_operator)?;
         Some(Command::SetRegionStatus { region: region.clone(), status, expected: Some(record.since) })
     };
-    if state.knows_operator_settings() { contacts.iter().filter_map(change).collect() } else { Vec::new() }
+    contacts.iter().filter_map(change).collect()
 }
 
 fn next(record: RegionRecord, RegionContact { silent, steady }: RegionContact) -> Option<RegionStatus> {

@@ -226,7 +226,7 @@ pub enum ShortfallReason {
     },
     /// The model requests GPUs, but the remaining nodes cannot give it any.
     #[error(
-        "it requests GPUs, but no node can assign any, because the node is of an earlier release or its engine runs on the CPU or \
+        "it requests GPUs, but no node can assign any, because its engine runs on the CPU or \
          on fixed devices: add the model without --gpus"
     )]
     CannotAssignGpus,
@@ -277,7 +277,7 @@ pub enum ShortfallReason {
     },
     /// The remaining nodes have too little host memory for the KV cache.
     #[error(
-        "its KV cache needs more host memory than the {free} that a node has free: lower kv_cache.host, or raise host_memory on nodes of 0.1.5 or later"
+        "its KV cache needs more host memory than the {free} that a node has free: lower kv_cache.host, or raise host_memory on a node"
     )]
     NoHostMemory {
         /// Whether the KV caches of other replicas take that memory.

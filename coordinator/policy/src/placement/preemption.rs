@@ -110,8 +110,7 @@ impl<'a> Planner<'a> {
         let [share, other] = [&demands[demand], &demands[index]].map(|party| (party.serving, party.need()));
         let is_decoder =
             demands[index].role == PoolRole::Prefill && demands[demand].key.id == demands[index].version.id;
-        let reason =
-            if is_decoder && self.state.judges_whole_models() { MoveReason::NoPrefill } else { reason };
+        let reason = if is_decoder { MoveReason::NoPrefill } else { reason };
 
         let is_shared =
             reason == MoveReason::Preempted && demands[demand].priority == demands[index].priority;

@@ -114,7 +114,7 @@ impl<'a> Planner<'a> {
     /// Starts the moves for one further replica of each model that lacks one, the most urgent model first.
     pub(super) fn make_room(&mut self, demands: &mut [Demand<'a>]) {
         let mut free = self.free_shares();
-        if !self.state.scales_rollouts() || free.iter().all(|share| *share == 0) {
+        if free.iter().all(|share| *share == 0) {
             return;
         }
 

@@ -2,7 +2,9 @@
 
 use std::{cell::OnceCell, cmp::Reverse, collections::BTreeMap};
 
-use helixflow_model::{Autoscaling, Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region, WeightsId};
+use helixflow_model::{
+    Autoscaling, Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region, WeightsId, median,
+};
 
 use super::{
     ElasticDemand, EngineObstacle, ShortfallReason, UnfitReason,
@@ -351,7 +353,7 @@ impl<'a> Search<'a> {
     /// fewest shards of the model is chosen.
     fn split(&self) -> Option<Vec<Shard>> {
         let speeds = &self.capacity.observed.speeds;
-        let usual_speed = median(speeds.values().copied().collect());
+        let usual_speed = median(speeds.values().copied().collect()).unwrap_or(1);
         let mut candidates: BTreeMap<(&Region, Option<usize>), Vec<Candidate>> = BTreeMap::new();
         for index in self.usable() {
             let node = &self.capacity.nodes[index];
@@ -419,12 +421,6 @@ fn is_ready_on(capacity: &FreeCapacity<'_>, key: &ModelKey, node: NodeId) -> boo
 /// Only the built-in engine computes parts of a model, and not of every one. Requested GPUs are those of one node.
 pub(super) fn can_be_split(spec: &ModelSpec) -> bool {
     spec.requires.engine().is_none() && spec.gpus.is_none() && spec.effective_profile().can_be_split
-}
-
-/// The middle one of some speeds; 1 if there are none.
-fn median(mut speeds: Vec<u64>) -> u64 {
-    let middle = speeds.len() / 2;
-    if speeds.is_empty() { 1 } else { *speeds.select_nth_unstable(middle).1 }
 }
 
 /// Returns the weights that a token reads: of a layer, and of the output layer, which is the largest chunk outside the layers.

@@ -126,10 +126,10 @@ impl<'a> Planner<'a> {
             }
 
             let has_successor = ready > 0 && demand.replicas().any(|(_, other)| other.stands_in_for(replica));
-            let reason = match has_successor {
-                true if self.state.names_evidence() => MoveReason::Replaced { node },
-                true => MoveReason::NodeLost { node },
-                false => MoveReason::AboveTarget { target },
+            let reason = if has_successor {
+                MoveReason::Replaced { node }
+            } else {
+                MoveReason::AboveTarget { target }
             };
 
             demand.silent.remove(&id);

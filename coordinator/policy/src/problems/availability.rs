@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
+use helixflow_model::in_words;
+
 use super::replicas::{Condition, ModelView, ReplicaView, model_views};
-use super::{ClusterProblem, FleetHistory, ProblemInputs, ProblemKind, in_words};
+use super::{ClusterProblem, FleetHistory, ProblemInputs, ProblemKind};
 use crate::state::StartStatus;
 
 /// The start time of a model that nobody has measured.

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use helixflow_model::{CertificateValidity, UnixMillis};
+use helixflow_model::{CertificateValidity, UnixMillis, in_words};
 
-use super::{ClusterProblem, ProblemInputs, ProblemKind, ProblemSeverity, in_words};
+use super::{ClusterProblem, ProblemInputs, ProblemKind, ProblemSeverity};
 
 const DAY_S: i64 = 86_400;
 /// A warning needs less than this time, and less than a quarter of the life. Certificates live for hours or for years, and are renewed

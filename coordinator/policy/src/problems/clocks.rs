@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{ClusterProblem, ProblemInputs, ProblemKind, in_words};
+use helixflow_model::in_words;
+
+use super::{ClusterProblem, ProblemInputs, ProblemKind};
 
 /// Clocks that differ by no more than this agree. It is far above the error of NTP, and the delay of a reading.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(30);

@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use helixflow_model::{Bytes, CoordinatorId};
+use helixflow_model::{Bytes, CoordinatorId, in_words};
 
-use super::{
-    ClusterProblem, CoordinatorHealth, GroupContact, ProblemInputs, ProblemKind, ProblemSeverity, in_words,
-};
+use super::{ClusterProblem, CoordinatorHealth, GroupContact, ProblemInputs, ProblemKind, ProblemSeverity};
 use crate::check::check;
 use crate::failover::quorum_risk;
 

@@ -51,7 +51,7 @@ pub use history::FleetHistory;
 pub use inputs::{CoordinatorHealth, DuplicateClaim, GroupContact, ProblemInputs, QUORUM_TIMEOUT};
 pub use kind::ProblemKind;
 pub use monitor::{LogScope, LogUpdate, ProblemMonitor};
-pub use problem::{ClusterProblem, ProblemSeverity, in_words};
+pub use problem::{ClusterProblem, ProblemSeverity};
 
 /// The most problems of one kind that are listed one by one.
 const MAX_LISTED: usize = 16;

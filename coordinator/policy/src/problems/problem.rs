@@ -1,7 +1,6 @@
 //! One problem of a cluster.
 
 use std::fmt;
-use std::time::Duration;
 
 use helixflow_model::{ModelId, NodeId, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -102,19 +101,5 @@ impl ClusterProblem {
 impl fmt::Display for ClusterProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; {}", self.cause, self.next_step)
-    }
-}
-
-/// Writes a duration as people say it, such as "45 s", "31 min" or "6 days".
-pub fn in_words(duration: Duration) -> String {
-    const MINUTE: u64 = 60;
-    const HOUR: u64 = 60 * MINUTE;
-    const DAY: u64 = 24 * HOUR;
-
-    match duration.as_secs() {
-        seconds if seconds < 2 * MINUTE => format!("{seconds} s"),
-        seconds if seconds < 2 * HOUR => format!("{} min", seconds / MINUTE),
-        seconds if seconds < 2 * DAY => format!("{} h", seconds / HOUR),
-        seconds => format!("{} days", seconds / DAY),
     }
 }

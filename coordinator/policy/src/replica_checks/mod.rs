@@ -111,7 +111,7 @@ impl CheckMonitor {
         now: Duration,
     ) {
         let mut before = std::mem::take(&mut self.replicas);
-        if self.timings.interval.is_zero() || !state.stores_verdicts() {
+        if self.timings.interval.is_zero() {
             return;
         }
 

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use helixflow_model::DecodeSample;
+use helixflow_model::{DecodeSample, median};
 
 use super::CheckTimings;
 use super::watched::WatchedReplica;
@@ -83,12 +83,6 @@ impl PaceHistory {
         let times: Vec<u64> = comparable.map(|sample| sample.token_micros).collect();
         (times.len() >= MIN_REFERENCE_SAMPLES).then(|| median(times))?
     }
-}
-
-/// Returns the higher of two middle values.
-fn median(mut values: Vec<u64>) -> Option<u64> {
-    values.sort_unstable();
-    values.get(values.len() / 2).copied()
 }
 
 pub(super) fn verdict(

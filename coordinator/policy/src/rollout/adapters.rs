@@ -41,7 +41,7 @@ impl<'a> AdapterLoads<'a> {
         reports: impl Fn(NodeId) -> Option<&'a NodeReport>,
     ) -> Self {
         let mut heads = BTreeMap::<_, Vec<_>>::new();
-        let is_needed = !state.adapters().is_empty() && state.judges_whole_models();
+        let is_needed = !state.adapters().is_empty();
         for (id, replica) in state.replicas().iter().take_while(|_| is_needed) {
             let pool = state.pool(&replica.model).filter(|pool| pool.spec.launch.lora.is_some());
             let Some((pool, node)) = pool.zip(replica.head().filter(|node| !state.is_node_lost(*node)))

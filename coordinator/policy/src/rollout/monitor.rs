@@ -94,7 +94,7 @@ impl RolloutMonitor {
             };
 
             // A crash is recorded before anything else is decided, so that the rollout cannot end in the same round.
-            let crash = next_crash(state, name, observed, &reports, age).filter(|_| state.checks_engines());
+            let crash = next_crash(state, name, observed, &reports, age);
             let step = match crash {
                 Some(finding) => {
                     // Further crashes must not put the rollback off for ever.
@@ -106,7 +106,7 @@ impl RolloutMonitor {
                 None => next_step(state, name, &inputs),
             };
 
-            if state.scales_rollouts() && !matches!(step, Some(Command::RollBack { .. })) {
+            if !matches!(step, Some(Command::RollBack { .. })) {
                 steps.extend(record_start(name, deployment, current));
             }
 

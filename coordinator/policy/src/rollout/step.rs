@@ -71,7 +71,7 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
     };
 
     let comparison = Comparison::new(deployment, &inputs.versions);
-    let regression = comparison.regression().filter(|_| state.judges_regressions());
+    let regression = comparison.regression();
     let describe = |defect: String| bounded(format!("version {} {defect}", deployment.version));
     let defect = defect.or_else(|| regression.clone().filter(|_| comparison.is_binding()));
     if let Some(defect) = defect.filter(|_| can_return) {

@@ -4,9 +4,8 @@
 //! stay. To extend a command or a record:
 //!
 //! - Give a new field `#[serde(default, skip_serializing_if = "…")]`. Its default must mean what its absence meant.
-//! - Raise [`FEATURE_LEVEL`](super::FEATURE_LEVEL), and return the new level from [`Command::level`] for a command that sets the
-//!   field or has a new variant. A coordinator skips fields that it does not know and would reach another state, so the leader
-//!   appends the command only when every member has the level, and a coordinator below it refuses to decode the entry.
+//! - Return [`FEATURE_LEVEL`](super::FEATURE_LEVEL) from [`Command::level`] for a command that sets the field or has a new variant. The
+//!   first such change after a release raises that level.
 //! - Follow the compiler's errors in the module `legacy`.
 
 use std::{

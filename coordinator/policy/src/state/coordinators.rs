@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 use helixflow_model::{CoordinatorId, Epoch, Incarnation, Region};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, Coordinator, MAX_COORDINATORS, MAX_LEADER_REGIONS,
-    NAMED_FIELDS, Voting,
+    ClusterState, CommandOutcome, CommandRefusal, Coordinator, MAX_COORDINATORS, MAX_LEADER_REGIONS, Voting,
     members::{check_address, check_limit},
     outcome::{Field, Resource},
 };
@@ -62,9 +61,8 @@ impl ClusterState {
         coordinator: Coordinator,
         voting: Voting,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        // Clusters of lower levels admit any coordinator, and their logs must give the same state here.
         let needed = self.feature_level();
-        if needed >= NAMED_FIELDS && coordinator.level < needed {
+        if self.refuses_older_coordinators() && coordinator.level < needed {
             return Err(CommandRefusal::CoordinatorTooOld { id, level: coordinator.level, needed });
         }
 

@@ -67,7 +67,7 @@ impl ClusterState {
     pub(super) fn trace_crashes(&mut self, request: &BlockedRequest) {
         let name = &request.model.id;
         let unproven = self.deployments.get(name).filter(|deployment| deployment.is_unproven());
-        let Some(mut deployment) = unproven.filter(|_| self.checks_engines()).cloned() else { return };
+        let Some(mut deployment) = unproven.filter(|_| self.traces_crashes()).cloned() else { return };
 
         let earlier = || self.blocked_requests().filter(|block| block.hash == request.hash);
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ClusterState, Command, DeploymentChange, Finding, Move, MoveReason, NodeHealth, NodeUuid, RolloutPhase,
-    RolloutStep, ScalingStep, SharedMap, level::FLEET_OPERATIONS,
+    RolloutStep, ScalingStep, SharedMap,
 };
 
 /// The number of events that the state keeps.
@@ -94,11 +94,6 @@ impl ClusterState {
     /// The most recent events, by serial number.
     pub fn events(&self) -> &SharedMap<u64, ClusterEvent> {
         &self.events
-    }
-
-    /// Whether events are recorded. A coordinator of a lower level would reach another state.
-    pub fn records_events(&self) -> bool {
-        self.feature_level() >= FLEET_OPERATIONS
     }
 
     pub(super) fn record_events(&mut self, mut events: Vec<ClusterEvent>) {

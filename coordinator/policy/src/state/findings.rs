@@ -208,8 +208,7 @@ impl ClusterState {
 
     /// Returns whether the measurement of a version can be recorded. One that was added without a deployment has no place for it.
     pub(crate) fn keeps_measurement(&self, key: &ModelKey) -> bool {
-        self.checks_engines()
-            && self.deployments.get(&key.id).is_some_and(|deployment| deployment.leads_to(&key.version))
+        self.deployments.get(&key.id).is_some_and(|deployment| deployment.leads_to(&key.version))
     }
 
     /// Returns the checks that are to run next.
@@ -228,7 +227,7 @@ impl ClusterState {
 
         due.filter(|due| {
             let task = self.models.get(&due.version).map(|spec| spec.effective_profile().task);
-            task == Some(ModelTask::Generate) && self.judges_regressions()
+            task == Some(ModelTask::Generate)
         })
     }
 

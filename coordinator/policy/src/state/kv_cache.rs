@@ -68,8 +68,8 @@ fn gpu_thousandths(claim: GpuClaim) -> u64 {
 
 impl ClusterState {
     /// Returns whether the leader is to draw the secret for cache salts.
-    pub fn is_cache_secret_due(&self) -> bool {
-        self.kv_cache.secret.is_none() && self.knows_cache_tiers()
+    pub const fn is_cache_secret_due(&self) -> bool {
+        self.kv_cache.secret.is_none()
     }
 
     /// Returns the key and the message whose HMAC is a tenant's cache salt. A restore changes every salt, since the backup may be

@@ -81,10 +81,10 @@ pub use events::{ClusterEvent, HandoverRecord, MAX_EVENTS};
 pub use findings::{CHECK_ATTEMPTS, DueCheck, Finding, Measurement, QuickCheck, RolloutFindings};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
+pub use helixflow_model::FEATURE_LEVEL;
 use kv_cache::KvCacheRecords;
 pub(crate) use kv_cache::{automatic_host_tier, reserved_host_memory};
-pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
-pub use level::{FEATURE_LEVEL, NAMED_FIELDS, PREVIOUS_LEVEL};
+pub use legacy::{LegacyCommand, LegacyStateV3, LegacyStateV4};
 use limits::MAX_HOLDERS;
 pub use limits::{
     MAX_ADDRESS_BYTES, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES, MAX_ENGINES, MAX_FEATURES,

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::ReplicaTemplate;
-use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelId, ReplicaId};
+use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelId, ReplicaId, ReplicaTemplate};
 use serde::{Deserialize, Serialize};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, Deployment, Field, MAX_NODES, MAX_REASON_BYTES,
-    MAX_REPLICAS, ModelKey, Rollout, level::SCALED_ROLLOUTS,
+    MAX_REPLICAS, ModelKey, Rollout,
 };
 
 /// The autoscaler's record of a deployment, beside its number of replicas.
@@ -80,12 +79,6 @@ impl ClusterState {
             // Scaling up must not stop replicas of an old version that had more.
             *old = follow(*old).max(if size > before && !is_elastic { *old } else { 0 });
         }
-    }
-
-    /// Whether a stopped model keeps its rollout, a rollout follows scaling, and starts are recorded. A coordinator of a lower level
-    /// would reach another state.
-    pub fn scales_rollouts(&self) -> bool {
-        self.feature_level() >= SCALED_ROLLOUTS
     }
 
     /// Leaves [`Deployment::changed`] as it is, so that an admin's concurrent change is not refused.

@@ -42,12 +42,8 @@ impl ClusterState {
         &self.stream_keys
     }
 
-    /// Returns what the next key replaces if one is due: the log index of the newest key, or 0. None is due while a coordinator runs the
-    /// first release.
+    /// Returns what the next key replaces if one is due: the log index of the newest key, or 0.
     pub fn due_stream_key(&self) -> Option<Epoch> {
-        if !self.knows_operator_settings() {
-            return None;
-        }
         let Some(newest) = self.stream_keys.first() else { return Some(Epoch(0)) };
         let age = self.clock.0.saturating_sub(newest.since.0);
         (u128::from(age) >= ROTATION.as_millis()).then_some(newest.added)

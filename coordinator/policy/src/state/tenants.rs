@@ -10,8 +10,7 @@ use helixflow_model::{Epoch, KeyId, ModelId, TenantId, UnixMillis};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    ClusterState, Command, CommandOutcome, CommandRefusal, MAX_DISPLAY_NAME_BYTES, MAX_KEYS, MAX_TENANTS,
-    SharedMap,
+    ClusterState, CommandOutcome, CommandRefusal, MAX_DISPLAY_NAME_BYTES, MAX_KEYS, MAX_TENANTS, SharedMap,
     members::check_limit,
     outcome::{Field, Resource},
 };
@@ -150,12 +149,6 @@ impl ClusterState {
             .filter(move |(_, deployment)| is_named(&deployment.spec.tenants))
             .map(|(name, _)| name)
             .chain(adapters)
-    }
-
-    /// Returns the command that erases a tenant. During an upgrade, it leaves the name in deployments.
-    pub fn erasure(&self, tenant: TenantId) -> Command {
-        let erasure = Command::EraseTenant { tenant: tenant.clone() };
-        if erasure.level() <= self.feature_level() { erasure } else { Command::RemoveTenant { tenant } }
     }
 
     /// The tenant of an external issuer has no records, but has a salt.

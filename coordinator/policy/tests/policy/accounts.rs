@@ -285,7 +285,7 @@ fn an_admins_certificate_takes_her_keys_and_all_sign_ins_from_her_links_with_it(
 }
 
 #[test]
-fn beside_a_coordinator_of_the_earlier_release_revocations_do_what_they_did_there() {
+fn the_revocations_in_a_log_of_0_1_5_do_what_they_did_there() {
     let mut office = Office::at_level(RELEASE_0_1_5);
     office.sign_in_by_name("hers", "ann");
     office.add_batch("batch", "ann", None);

@@ -1,17 +1,15 @@
 //! Tests of `ClusterState::apply`: accepted commands, refused commands, and invariants.
 
 use crate::support::{
-    add_version, any_log, apply, apply_move, bootstrap, cluster, join, model, place, region, round_trip,
-    set_health, spec, whole, with_current_epochs,
+    add_version, any_log, apply, apply_move, bootstrap, cluster, join, model, place, round_trip, set_health,
+    spec, whole, with_current_epochs,
 };
-use helixflow_model::{
-    Bytes, CoordinatorId, Epoch, FeatureLevel, Fence, Generation, LayerRange, NodeId, ReplicaId,
-};
+use helixflow_model::{Bytes, Epoch, Fence, Generation, LayerRange, NodeId, ReplicaId};
 use helixflow_policy::{
     check::check,
     state::{
-        ClusterState, Command, CommandOutcome, CommandRefusal, Coordinator, FEATURE_LEVEL, Field, MAX_NODES,
-        ModelKey, Move, MoveReason, NodeHealth, NodeUuid, Shard,
+        ClusterState, Command, CommandOutcome, CommandRefusal, Field, MAX_NODES, ModelKey, Move, MoveReason,
+        NodeHealth, NodeUuid, Shard,
     },
 };
 use proptest::prelude::*;
@@ -305,18 +303,4 @@ fn a_model_may_have_as_many_replicas_as_there_may_be_nodes() {
     let too_many = refused(apply(&mut state, add_version(spec("m", 6, max + 1))));
     assert_eq!(too_many, CommandRefusal::InvalidField { field: Field::ReplicaCount });
     assert_eq!(apply(&mut state, add_version(spec("m", 6, max))), CommandOutcome::Applied);
-}
-
-#[test]
-fn an_unregistered_coordinator_has_the_lowest_level_and_can_always_register() {
-    let level = cluster(&[]).level_of(CoordinatorId(1));
-    let coordinator = Coordinator {
-        region: region("a"),
-        grpc: "host:1".to_owned(),
-        raft: "host:2".to_owned(),
-        level: FEATURE_LEVEL,
-    };
-    let register = Command::RegisterCoordinator { id: CoordinatorId(1), coordinator };
-    assert_eq!((level, register.level()), (FeatureLevel(1), level));
-    assert_eq!(add_version(spec("m", 1, 1)).level(), FeatureLevel(4));
 }

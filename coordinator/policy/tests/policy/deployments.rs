@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, FeatureLevel, ModelSource, ModelSpec, ReplicaId};
+use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelSource, ModelSpec, ReplicaId};
 use helixflow_policy::check::check;
 use helixflow_policy::deployment_setup::{check_names, name_version};
 use helixflow_policy::state::{
@@ -165,7 +165,6 @@ fn an_autoscaled_deployment_keeps_its_replicas_until_an_admin_fixes_their_number
     let replicas = |state: &ClusterState| state.versions(&model("m"))[0].1.replicas;
     let scale = |state: &mut ClusterState, replicas| {
         let command = autoscale(state, "m", replicas);
-        assert_eq!(command.level(), FeatureLevel(10));
         apply(state, command) == CommandOutcome::Applied
     };
     deploy(&mut state, "m", autoscaled("1", 0, 3));
@@ -174,7 +173,6 @@ fn an_autoscaled_deployment_keeps_its_replicas_until_an_admin_fixes_their_number
     let changes = [(model("m"), change(&state, "m", autoscaled("1", 0, 3)))].into();
     assert_eq!([4, 3].map(|replicas| scale(&mut state, replicas)), [false, true]);
     let prepared_before = Command::ApplyDeployments { changes, remove: [].into() };
-    assert_eq!(prepared_before.level(), FeatureLevel(10));
     assert_eq!((apply(&mut state, prepared_before), replicas(&state)), (CommandOutcome::Unchanged, 3));
 
     deploy(&mut state, "m", autoscaled("1", 0, 2));
@@ -232,15 +230,4 @@ proptest! {
 
         prop_assert_eq!(round_trip(&state), state);
     }
-}
-
-#[test]
-fn only_a_deployment_with_a_failover_mode_needs_feature_level_11() {
-    let state = fleet(&[server(2)]);
-    let levels = [None, Some(false), Some(true)].map(|any_numerics| {
-        let spec = DeploymentSpec { any_numerics, ..settings("1", 1, 1) };
-        let changes = [(model("m"), change(&state, "m", spec))].into();
-        Command::ApplyDeployments { changes, remove: [].into() }.level() >= FeatureLevel(11)
-    });
-    assert_eq!(levels, [false, true, true]);
 }

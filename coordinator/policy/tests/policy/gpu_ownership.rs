@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, Bytes, FeatureLevel, InspectedModel, ModelProfile, ModelSpec, NodeId, NodeInventory, NodeReport,
-    NumericsClass, Permille, SchedulingState, ShardPhase, ShardReport,
+    Band, Bytes, InspectedModel, ModelProfile, ModelSpec, NodeId, NodeInventory, NodeReport, NumericsClass,
+    Permille, SchedulingState, ShardPhase, ShardReport,
 };
 use helixflow_policy::{
     model_setup::{ModelChoices, set_up},
@@ -313,7 +313,6 @@ fn a_model_that_needs_a_cpu_gets_no_built_in_engine_on_gpus_whole_or_in_part() {
     let large = || expert_model(GPU_MEMORY * 3 / 2, 1);
     assert_eq!(placed(&[on_gpus.clone(), on_cpu.clone(), on_cpu.clone()], large()).0, [2, 3].into());
     assert_eq!(placed(&[on_gpus, on_cpu], large()).0, [].into());
-    assert_eq!(add_version(large()).level(), FeatureLevel(11));
 }
 
 #[test]

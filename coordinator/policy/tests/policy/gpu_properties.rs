@@ -206,6 +206,12 @@ proptest! {
             add(&mut state, &format!("m{number}"), 1, replicas, &gpus.to_string());
             let before = state.replicas().clone();
             let observed = running(&state);
+
+            // Stop where the planner makes room, which does move replicas and reserves free GPUs. That has tests of its own.
+            if plan(&state, &observed).shortfalls.iter().any(|shortfall| shortfall.reason == ShortfallReason::AwaitsRoom) {
+                break;
+            }
+
             step(&mut state, &observed);
             prop_assert!(before.iter().all(|(id, replica)| state.replicas().get(id) == Some(replica)));
 

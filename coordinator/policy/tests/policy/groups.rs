@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, FeatureLevel, ModelSpec, NodeId, NodeInventory, NodeReport, Permille, RankReport, ReplicaId,
-    ReplicaShape, SchedulingState, ShardPhase, ShardReport, Sleeper, StandbyReport, Zone,
+    Bytes, ModelSpec, NodeId, NodeInventory, NodeReport, Permille, RankReport, ReplicaId, ReplicaShape,
+    SchedulingState, ShardPhase, ShardReport, Sleeper, StandbyReport, Zone,
 };
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, NodeHealth};
@@ -12,9 +12,7 @@ use helixflow_policy::state::{ClusterState, Command, CommandOutcome, NodeHealth}
 use crate::gpu_fleet::{
     GPU_MEMORY, add, after_long_silence, fence, fleet, gpu, rank_server, running, server, settle, step,
 };
-use crate::support::{
-    add_version, apply, apply_move, model, place, region, register, set_health, spec, whole,
-};
+use crate::support::{add_version, apply, apply_move, model, place, region, set_health, spec, whole};
 
 /// Adds a model that fills two nodes.
 pub(crate) fn add_group(state: &mut ClusterState, name: &str, replicas: u32) {
@@ -178,21 +176,6 @@ fn a_draining_group_is_replaced_first_or_else_stops_only_while_another_serves() 
     observed.live.remove(&NodeId(2));
     step(&mut state, &observed);
     assert_eq!(groups(&state), [(2, vec![1, 3])], "a quarantined group serves nobody anyway");
-}
-
-#[test]
-fn a_node_registers_that_it_runs_ranks_once_all_coordinators_can_store_that() {
-    let mut state = fleet(&[server(8)]);
-    let levels = |state: &ClusterState| {
-        [NodeInventory { host_memory: None, ..rank_server(8) }, rank_server(8)].map(|inventory| {
-            Command::RegisterInventory { node: NodeId(1), inventory: state.storable_inventory(inventory) }
-                .level()
-        })
-    };
-    assert_eq!(levels(&state), [FeatureLevel(6); 2]);
-
-    register(&mut state, 1, "a");
-    assert_eq!(levels(&state), [11, 12].map(FeatureLevel));
 }
 
 #[test]

@@ -220,7 +220,7 @@ fn the_beginning_and_the_end_of_a_handover_are_one_event_each() {
     let before = gateway.state.events().size();
     for handover in [None, Some(progress(3, 0)), Some(progress(1, 2)), None, None] {
         replica_of(&mut gateway.reports, 1).handover = handover;
-        for command in monitor.steps(&gateway.state, gateway.reports.values().map(|timed| &*timed.report)) {
+        for command in monitor.steps(gateway.reports.values().map(|timed| &*timed.report)) {
             apply(&mut gateway.state, command);
         }
     }

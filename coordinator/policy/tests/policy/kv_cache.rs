@@ -41,7 +41,7 @@ fn host_tiers_fit_into_their_nodes_and_a_group_gets_one_size() {
     assert_eq!(
         placed(&[server(8)], 1, None),
         (vec![], lacks(false, 0)),
-        "an earlier release would ignore the tiers"
+        "the node has registered no host memory"
     );
 
     let smaller = NodeInventory { host_memory: Some(Bytes(500 * GB)), ..rank_server(8) };
@@ -79,8 +79,6 @@ fn a_host_tier_spares_sleepers_and_only_its_node_may_keep_files_until_the_model_
 #[test]
 fn an_erasure_changes_the_salt_of_its_tenant_alone_and_keeps_no_name() {
     let mut state = cluster(&[]);
-    assert!(!state.is_cache_secret_due(), "no coordinator is known to understand it");
-
     register(&mut state, 1, "a");
     assert!(state.is_cache_secret_due());
 

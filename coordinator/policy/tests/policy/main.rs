@@ -29,7 +29,7 @@ mod heat;
 mod idle_conversations;
 mod judge;
 mod kv_cache;
-mod legacy;
+mod levels;
 mod maintenance;
 mod model_setup;
 mod models;

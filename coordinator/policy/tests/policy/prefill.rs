@@ -1,25 +1,21 @@
 //! Prefill pools: their place, their size, their rollouts, and the prompts that they get.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
-    Autoscaling, DataRank, DeploymentSpec, FeatureLevel, NodeId, NodeReport, ParallelismRequest,
-    PrefillScaling, ReplicaId,
+    Autoscaling, DataRank, DeploymentSpec, NodeId, NodeReport, ParallelismRequest, PrefillScaling, ReplicaId,
 };
 use helixflow_policy::placement::PlacementInputs;
 use helixflow_policy::routing::{
     InFlight, LocalPrefill, PrefillQuery, RoutingTable, TimedReport, pick_prefill,
 };
-use helixflow_policy::state::{Command, CommandOutcome, Coordinator, ModelKey, NodeHealth};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use helixflow_policy::state::{Command, CommandOutcome, NodeHealth};
 
 use crate::deploy::{change, deploy, settings};
 use crate::gpu_fleet::step;
 use crate::serving_fleet::Fleet;
-use crate::support::{apply, model, read_as, round_trip, set_health, tenant};
+use crate::support::{apply, model, round_trip, set_health, tenant};
 use crate::validation::propose;
 
 fn roles(version: &str, decode: u32, prefill: u32) -> DeploymentSpec {
@@ -73,38 +69,6 @@ fn a_pool_has_its_own_gpus_and_comes_and_goes_with_its_version() {
 
     fleet.deploy("m:prefill", settings("a", 1, 1));
     assert!(matches!(deploy(&mut fleet.state, "m", roles("split", 1, 1)), CommandOutcome::Refused { .. }));
-}
-
-#[test]
-fn a_pool_is_stored_as_a_model_only_while_a_coordinator_of_level_11_may_read_it() {
-    #[derive(Deserialize)]
-    struct Stored {
-        models: BTreeMap<ModelKey, IgnoredAny>,
-        settings: Settings,
-        pools: Option<IgnoredAny>,
-    }
-
-    #[derive(Deserialize)]
-    struct Settings {
-        versions: BTreeMap<ModelKey, IgnoredAny>,
-    }
-
-    let Fleet { mut state, .. } =
-        serving(&[8], DeploymentSpec { max_staleness_s: Some(9), ..roles("split", 1, 2) });
-    for (level, names) in [(11, &["m", "m:prefill"][..]), (12, &["m"])] {
-        let (id, known) = state.coordinators().first_key_value().unwrap();
-        let id = *id;
-        let coordinator = Coordinator { level: FeatureLevel(level), ..known.clone() };
-        apply(&mut state, Command::RegisterCoordinator { id, coordinator });
-
-        let Stored { models, settings, pools } = read_as(&state);
-        for keys in [models, settings.versions] {
-            assert_eq!(keys.keys().map(|key| key.id.as_str()).collect::<Vec<_>>(), names);
-        }
-
-        assert_eq!(pools.is_some(), level == 12);
-        assert!(round_trip(&state) == state && state.models().len() == 1);
-    }
 }
 
 #[test]

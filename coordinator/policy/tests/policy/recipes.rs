@@ -1,6 +1,6 @@
 //! Recipes in the state, and the engine check over several nodes.
 
-use helixflow_model::{Bytes, FeatureLevel, Recipe, RecipeChat, RecipeSettings, Tuning, VersionRecipe};
+use helixflow_model::{Bytes, Recipe, RecipeChat, RecipeSettings, Tuning, VersionRecipe};
 use helixflow_policy::engine_check::{EngineAdvice, common_tuning};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, set_up};
 use helixflow_policy::state::{Command, CommandOutcome};
@@ -66,14 +66,6 @@ fn a_model_type_has_one_recipe_and_invalid_ones_are_refused() {
 }
 
 #[test]
-fn only_a_recipe_with_a_chat_section_needs_level_13() {
-    let level = |recipe| Command::SetRecipe { name: "a".to_owned(), recipe: Some(recipe) }.level();
-
-    assert_eq!(level(recipe("one")), FeatureLevel(12));
-    assert_eq!(level(recipe_with_efforts("one", &["low"])), FeatureLevel(13));
-}
-
-#[test]
 fn a_chat_section_is_stored_with_its_recipe_but_not_with_a_version() {
     let with_chat = recipe_with_efforts("one", &["low", "max"]);
     let mut state = cluster(&[]);
@@ -118,7 +110,6 @@ fn a_model_is_refused_only_if_every_engine_objects_and_the_check_is_not_skipped(
     assert_eq!(mixed.notes[..2], ["note of new", warning]);
     let stored = mixed.spec.recipe.as_ref().unwrap();
     assert_eq!((stored.name.as_str(), stored.settings.len()), ("new", 1), "tuning is not stored");
-    assert_eq!(Command::AddVersion { spec: mixed.spec, settings: None }.level(), FeatureLevel(12));
 }
 
 #[test]

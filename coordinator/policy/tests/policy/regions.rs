@@ -47,12 +47,6 @@ fn settle(state: &mut ClusterState) -> Vec<u64> {
 #[test]
 fn a_silent_region_is_suspected_lost_and_later_returns() {
     let mut state = cluster(&[("a", 10), ("b", 10)]);
-    assert_eq!(
-        judge_after(&mut state, 5, 0),
-        RegionStatus::Healthy,
-        "no coordinator is known to understand it"
-    );
-
     register(&mut state, 1, "a");
     let steps = [
         (1, 100, RegionStatus::Healthy),

@@ -2,7 +2,7 @@
 
 use helixflow_model::{Autoscaling, CoordinatorId, DeploymentSpec, NodeId, RolloutStrategy};
 use helixflow_policy::state::{
-    Command, CommandOutcome, Coordinator, Deployment, ModelKey, PREVIOUS_LEVEL, RolloutPhase, StartStatus,
+    Command, CommandOutcome, Coordinator, Deployment, ModelKey, RolloutPhase, StartStatus,
 };
 use proptest::prelude::*;
 
@@ -296,17 +296,16 @@ fn starts_of_half_an_hour_and_answers_of_ten_minutes_neither_pass_nor_fail_a_can
 }
 
 #[test]
-fn a_cluster_with_a_coordinator_of_the_previous_release_reaches_the_state_that_it_would() {
+fn in_a_log_of_0_1_3_scaling_to_zero_ends_a_rollout() {
     let mut fleet = Fleet::new(&[4]);
-    let coordinator =
-        Coordinator { level: PREVIOUS_LEVEL, ..fleet.state.coordinators()[&CoordinatorId(1)].clone() };
+    let coordinator = Coordinator {
+        level: helixflow_model::FeatureLevel(10),
+        ..fleet.state.coordinators()[&CoordinatorId(1)].clone()
+    };
     apply(&mut fleet.state, Command::RegisterCoordinator { id: CoordinatorId(2), coordinator });
 
-    fleet.load("m", 4);
-    fleet.deploy("m", sleepy("1", 2));
+    fleet.deploy("m", settings("2", 2, 1));
     fleet.settle();
-    fleet.deploy("m", sleepy("2", 2));
-    assert!(fleet.settle().ends_with(" m@2") && fleet.deployment().rollout.is_none());
 
     fleet.deploy("m", paused_at(10, settings("3", 2, 1)));
     let before = fleet.deployment().previous;

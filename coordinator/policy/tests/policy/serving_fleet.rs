@@ -557,7 +557,6 @@ impl Fleet {
             // A rollback makes the other decisions of its round stale.
             assert!(outcome == CommandOutcome::Applied || has_rolled_back, "{command:?}: {outcome:?}");
             assert_eq!(check(&self.state), []);
-            assert!(command.level() <= self.state.feature_level(), "{command:?}");
             has_rolled_back |= matches!(command, Command::RollBack { .. });
         }
 

@@ -94,7 +94,7 @@ fn an_old_replica_serves_until_its_node_has_the_new_weights_or_gives_up() {
     assert_eq!(
         plan(&state, &running(&state)).moves.len(),
         2,
-        "a node of an earlier release prefetches nothing"
+        "a node without a report of its weights prefetches nothing"
     );
 }
 

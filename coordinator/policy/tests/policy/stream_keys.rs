@@ -20,8 +20,6 @@ fn numbers(state: &ClusterState) -> Vec<u8> {
 #[test]
 fn a_key_is_added_each_day_and_the_two_before_stay_valid() {
     let mut state = cluster(&[]);
-    assert_eq!(state.due_stream_key(), None, "no coordinator is known to understand it");
-
     register(&mut state, 1, "a");
     assert_eq!(state.due_stream_key(), Some(Epoch(0)));
     assert_eq!(add(&mut state, 1, Epoch(0), DAY_MILLIS), CommandOutcome::Applied);

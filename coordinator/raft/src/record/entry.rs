@@ -1,7 +1,5 @@
 //! Log entries.
 
-use std::fmt;
-
 use helixflow_model::UnixMillis;
 use helixflow_policy::state::{Command, LegacyCommand, Proposal, WriteId};
 use openraft::EntryPayload;
@@ -9,25 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::LogIdRecord;
 use super::membership::{InvalidMembership, MembershipRecord};
-use super::payload::{Named, PayloadFormat};
+use super::payload::Named;
 use crate::codec::{CodecError, Layout, Record};
 use crate::types::Entry;
 
+/// The layout of releases 0.1.0 to 0.1.2. Later ones up to 0.1.6 kept it for the entries that it could hold.
 const LEGACY: Layout = Layout { name: "log entry", version: 2 };
 const NAMED: Layout = Layout { version: 3, ..LEGACY };
-
-/// A write in the log, with the format that its leader chose. Every coordinator stores it and sends it on in that format.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LoggedWrite {
-    pub(crate) proposal: Proposal,
-    pub(crate) format: PayloadFormat,
-}
-
-impl fmt::Display for LoggedWrite {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.proposal.fmt(f)
-    }
-}
 
 /// A log entry, as it is stored and sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +29,7 @@ pub(crate) struct EntryRecord {
 )]
 enum PayloadRecord {
     Blank,
-    Write(LoggedWrite),
+    Write(Proposal),
     Membership(MembershipRecord),
 }
 
@@ -56,12 +42,11 @@ enum Body<C> {
 }
 
 impl EntryRecord {
-    fn new<C>((id, body): (LogIdRecord, Body<C>), format: PayloadFormat, read: fn(C) -> Command) -> Self {
+    fn new<C>((id, body): (LogIdRecord, Body<C>), read: fn(C) -> Command) -> Self {
         let payload = match body {
             Body::Blank => PayloadRecord::Blank,
             Body::Write(stamp, write, command) => {
-                let proposal = Proposal { stamp, write, command: read(command) };
-                PayloadRecord::Write(LoggedWrite { proposal, format })
+                PayloadRecord::Write(Proposal { stamp, write, command: read(command) })
             }
             Body::Membership(membership) => PayloadRecord::Membership(membership),
         };
@@ -74,21 +59,18 @@ impl Record for EntryRecord {
         let body = match &self.payload {
             PayloadRecord::Blank => Body::Blank,
             PayloadRecord::Membership(membership) => Body::Membership(membership.clone()),
-            PayloadRecord::Write(LoggedWrite { proposal: Proposal { stamp, write, command }, format }) => {
-                match format.legacy(|| LegacyCommand::of(command)) {
-                    Some(legacy) => Body::Write(*stamp, *write, legacy),
-                    None => return NAMED.encode(&(self.id, Body::Write(*stamp, *write, Named(command)))),
-                }
+            PayloadRecord::Write(Proposal { stamp, write, command }) => {
+                Body::Write(*stamp, *write, Named(command))
             }
         };
-        LEGACY.encode(&(self.id, body))
+        NAMED.encode(&(self.id, body))
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         Ok(if LEGACY.is_of(bytes) {
-            Self::new::<LegacyCommand>(LEGACY.decode(bytes)?, PayloadFormat::Legacy, Command::from)
+            Self::new::<LegacyCommand>(LEGACY.decode(bytes)?, Command::from)
         } else {
-            Self::new(NAMED.decode(bytes)?, PayloadFormat::Named, |Named(command)| command)
+            Self::new(NAMED.decode(bytes)?, |Named(command)| command)
         })
     }
 }

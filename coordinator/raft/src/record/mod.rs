@@ -19,13 +19,13 @@ use super::types::{LeaderId, LogId, Vote};
 
 pub(crate) use append::AppendMessage;
 pub use append::UnreadableEntry;
-pub(crate) use entry::{EntryRecord, LoggedWrite};
+pub(crate) use entry::EntryRecord;
 pub(crate) use membership::StoredMembershipRecord;
 pub(crate) use message::{
     AppendReply, ChangeMessage, ChangeReply, ReadIndexMessage, ReadIndexReply, SnapshotHeader, SnapshotReply,
     TransferMessage, TransferReply, VoteMessage, VoteReply,
 };
-pub(crate) use payload::{PayloadFormat, command_size};
+pub(crate) use payload::command_size;
 pub(crate) use propose::{ForwardedWrite, ProposeMessage, ProposeReply, WriteAnswer, WriteRecord};
 pub(crate) use snapshot::{SnapshotMetaRecord, SnapshotRecord, StateRecord};
 

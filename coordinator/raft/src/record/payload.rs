@@ -1,36 +1,15 @@
-//! The two formats of the commands, outcomes and states inside records.
+//! The format of the commands, outcomes and states inside records.
 
 use std::io;
 
 use bytes::Bytes;
-use helixflow_model::FeatureLevel;
-use helixflow_policy::state::{ClusterState, Command, CommandOutcome, FEATURE_LEVEL, NAMED_FIELDS};
+use helixflow_model::{FeatureLevel, PREVIOUS_LEVEL};
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, FEATURE_LEVEL};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 /// Room for most commands, so that encoding one allocates once.
 const USUAL_BYTES: usize = 256;
-
-/// How a payload is written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PayloadFormat {
-    /// By position, which coordinators below [`NAMED_FIELDS`] read. What this format cannot hold is written with names.
-    Legacy,
-    /// As [`Named`].
-    Named,
-}
-
-impl PayloadFormat {
-    /// Returns the newest format that every registered coordinator reads.
-    pub(crate) fn of(state: &ClusterState) -> Self {
-        if state.feature_level() >= NAMED_FIELDS { Self::Named } else { Self::Legacy }
-    }
-
-    /// Returns the legacy form of a value, if that is to be written.
-    pub(super) fn legacy<T>(self, convert: impl FnOnce() -> Option<T>) -> Option<T> {
-        (self == Self::Legacy).then(convert).flatten()
-    }
-}
 
 /// A value that is written with the names of its fields.
 pub(super) trait NamedPayload: Serialize {
@@ -52,7 +31,7 @@ impl NamedPayload for ClusterState {
 
 impl NamedPayload for CommandOutcome {
     fn needed_level(&self) -> FeatureLevel {
-        NAMED_FIELDS
+        PREVIOUS_LEVEL
     }
 }
 
@@ -81,7 +60,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Named<T> {
     }
 }
 
-/// The size of a command in the larger format, in bytes. Counting allocates nothing.
+/// The size of a command in bytes. Counting allocates nothing.
 pub(crate) fn command_size(command: &Command) -> usize {
     let mut count = ByteCount(0);
     // Counting cannot fail; if it did, the command would be refused as too large.

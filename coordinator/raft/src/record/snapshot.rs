@@ -4,7 +4,7 @@ use helixflow_policy::state::{ClusterState, LegacyStateV3, LegacyStateV4};
 use serde::{Deserialize, Serialize};
 
 use super::membership::InvalidMembership;
-use super::payload::{Named, PayloadFormat};
+use super::payload::Named;
 use super::{LogIdRecord, StoredMembershipRecord};
 use crate::codec::{CodecError, FixedRecord, Layout, Record};
 use crate::types::SnapshotMeta;
@@ -51,18 +51,15 @@ const LEGACY_V4: Layout = Layout { version: 4, ..LEGACY_V3 };
 const NAMED: Layout = Layout { version: 5, ..LEGACY_V3 };
 
 impl StateRecord {
-    /// Encodes a state; in the legacy format, with the oldest version that holds it.
-    pub(crate) fn encode_as(state: &ClusterState, format: PayloadFormat) -> Result<Vec<u8>, CodecError> {
-        let v3 = || LegacyStateV3::of(state).map(|legacy| LEGACY_V3.encode(&legacy));
-        let v4 = || LegacyStateV4::of(state).map(|legacy| LEGACY_V4.encode(&legacy));
-        format.legacy(|| v3().or_else(v4)).unwrap_or_else(|| NAMED.encode(&Named(state)))
+    /// Encodes a state without owning it.
+    pub(crate) fn encode_state(state: &ClusterState) -> Result<Vec<u8>, CodecError> {
+        NAMED.encode(&Named(state))
     }
 }
 
 impl Record for StateRecord {
-    /// Chooses a format that every coordinator in the state reads, since any of them may be sent the snapshot.
     fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        Self::encode_as(&self.0, PayloadFormat::of(&self.0))
+        Self::encode_state(&self.0)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {

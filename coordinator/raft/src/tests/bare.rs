@@ -15,7 +15,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use helixflow_env::Env;
 use helixflow_model::{CoordinatorId, TenantId};
-use helixflow_policy::state::{Command, CommandOutcome};
+use helixflow_policy::state::{Command, CommandOutcome, Proposal};
 use openraft::errors::{Fatal, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
@@ -28,7 +28,6 @@ use tokio::time::Instant;
 
 use crate::Timings;
 use crate::log::{LogLocation, LogStorage, SegmentedLog};
-use crate::record::{LoggedWrite, PayloadFormat};
 use crate::settings::{LogSizes, settings};
 use crate::types::{LogId, Member, OpenraftSnapshot, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
@@ -243,10 +242,10 @@ async fn writes_per_second(raft: &Raft, writers: usize, measured: Duration) -> f
     f64::from(counted.iter().sum::<u32>()) / measured.as_secs_f64()
 }
 
-fn put(writer: usize) -> LoggedWrite {
+fn put(writer: usize) -> Proposal {
     let tenant = TenantId::new(format!("t{writer:07}")).expect("a valid name");
     let command = Command::PutTenant { tenant, display_name: "v".repeat(VALUE_BYTES), expected: None };
-    LoggedWrite { proposal: command.into(), format: PayloadFormat::Named }
+    command.into()
 }
 
 fn required_variable(variable: &str) -> String {

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::formats::golden;
-use crate::backup::Backup;
+use super::released::backup;
 use crate::codec::{Record, decode, encode};
 use crate::record::{
     AppendMessage, ChangeMessage, EntryRecord, ProposeMessage, ProposeReply, SnapshotHeader, SnapshotRecord,
@@ -25,10 +25,21 @@ fn cases() -> ProptestConfig {
     ProptestConfig::with_cases(if full { INPUTS.1 } else { INPUTS.0 })
 }
 
-/// The state in the golden backup.
-fn golden_state() -> Vec<u8> {
-    let backup = Backup::from_bytes(&golden("backup")[0]).expect("a backup");
-    encode(&StateRecord(backup.state)).expect("a small record")
+/// Returns a state in the format of the first release, and one in today's.
+fn stored_states() -> Vec<Vec<u8>> {
+    let file = &golden("snapshot")[0];
+    let (record, _checksum) = file.split_last_chunk::<4>().unwrap();
+    let positional = decode::<SnapshotRecord>(record).unwrap().state;
+
+    vec![positional, encode(&StateRecord(backup("0.1.6-fleet").state)).unwrap()]
+}
+
+/// Returns each entry of the first release, in its own format and in today's.
+fn stored_entries() -> Vec<Vec<u8>> {
+    let positional = golden("entry");
+    let named = positional.iter().map(|bytes| encode(&decode::<EntryRecord>(bytes).unwrap()).unwrap());
+
+    named.chain(positional.clone()).collect()
 }
 
 /// One of these records, with some bytes changed, and perhaps truncated.
@@ -53,7 +64,7 @@ fn damaged(records: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
 /// Applies an entry to two replicas with the same state and compares them.
 fn apply_everywhere(state: &ClusterState, entry: EntryRecord) {
     let Ok(Entry { payload: EntryPayload::Normal(write), .. }) = Entry::try_from(entry) else { return };
-    let proposal = write.proposal;
+    let proposal = write;
     let mut one = state.clone();
     let mut other = state.clone();
     let index = state.epoch().0.saturating_add(1);
@@ -91,9 +102,9 @@ proptest! {
 
     #[test]
     fn a_damaged_entry_is_refused_or_applied_equally_on_every_replica(
-        bytes in damaged(["entry", "v4-entry", "v5-entry"].map(golden).concat())
+        bytes in damaged(stored_entries())
     ) {
-        let StateRecord(state) = decode(&golden_state()).expect("a state");
+        let StateRecord(state) = decode(&stored_states()[0]).expect("a state");
         if let Ok(entry) = decode::<EntryRecord>(&bytes) {
             apply_everywhere(&state, entry);
         }
@@ -101,7 +112,7 @@ proptest! {
 
     #[test]
     fn nothing_panics_on_a_damaged_state_that_can_be_decoded(
-        bytes in damaged([vec![golden_state()], golden("v5-state")].concat())
+        bytes in damaged(stored_states())
     ) {
         let Ok(StateRecord(state)) = decode::<StateRecord>(&bytes) else { return Ok(()) };
         check(&state);

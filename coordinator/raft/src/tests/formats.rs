@@ -1,5 +1,5 @@
-//! Golden tests of the on-disk formats: log entries, votes, snapshots and backups, byte for byte as each release writes
-//! them.
+//! Golden tests of the on-disk formats: a log with every kind of entry and every command of the first release, its vote, its snapshot
+//! and its backup. `released` has the data of whole clusters.
 //!
 //! A difference here makes the data of existing clusters unreadable. A new layout needs a new version of its record, and
 //! code that still reads the old one.
@@ -9,14 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use helixflow_env::Env;
 use helixflow_model::{
     Band, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch, FeatureLevel, Fence, Generation,
-    GpuTraits, Incarnation, KeyId, LayerRange, ModelId, ModelSource, ModelSpec, NodeId, Region, RegionStatus,
-    ReplicaId, Requirements, SchedulingState, Sequence, SessionId, TenantId, UnixMillis,
+    GpuTraits, Incarnation, KeyId, LayerRange, ModelId, ModelSource, ModelSpec, NodeId, Region, ReplicaId,
+    Requirements, SchedulingState, Sequence, SessionId, TenantId, UnixMillis,
 };
 use helixflow_policy::check::check;
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, CommandOutcome, CommandRefusal, Coordinator, Heat, Key, KeyDigest,
-    MAX_HEAT_CHANGES, Move, MoveReason, NodeHealth, NodeUuid, PrivateKey, Proposal, Shard, StreamSecret,
-    Voting, WriteId,
+    MAX_HEAT_CHANGES, Move, MoveReason, NodeHealth, NodeUuid, Proposal, Shard, Voting, WriteId,
 };
 use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId;
@@ -24,11 +23,9 @@ use tokio::runtime::Handle as Runtime;
 
 use crate::backup::Backup;
 use crate::codec::{Record, decode, encode};
-use crate::record::{EntryRecord, LogIdRecord, LoggedWrite, PayloadFormat, StateRecord, VoteRecord};
-use crate::snapshot::{Snapshot, Snapshots};
-use crate::types::{
-    DiskId, Entry, LeaderId, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
-};
+use crate::record::{EntryRecord, LogIdRecord, StateRecord, VoteRecord};
+use crate::snapshot::Snapshots;
+use crate::types::{DiskId, Entry, LeaderId, LogId, Member, Membership, Payload, Vote};
 
 const GOLDEN: &str = include_str!("formats.txt");
 
@@ -40,15 +37,6 @@ pub(super) fn golden(kind: &str) -> Vec<Vec<u8>> {
         u8::from_str_radix(digits, 16).expect("hexadecimal digits")
     };
     lines.map(|(_, digits)| digits.as_bytes().chunks_exact(2).map(byte).collect()).collect()
-}
-
-/// Asserts that these are all golden records of their kinds.
-pub(super) fn assert_golden(records: &[(&str, Vec<u8>)]) {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let written: String = records.iter().map(|(kind, bytes)| format!("{kind} {}\n", hex(bytes))).collect();
-    let is_compared = |line: &&str| records.iter().any(|(kind, _)| line.split(' ').next() == Some(kind));
-    let expected: String = GOLDEN.lines().filter(is_compared).map(|line| format!("{line}\n")).collect();
-    assert!(written == expected, "written now:\n{written}");
 }
 
 fn region(name: &str) -> Region {
@@ -121,7 +109,7 @@ fn add_model(spec: ModelSpec) -> Command {
     Command::AddVersion { spec, settings: None }
 }
 
-pub(super) fn demanding() -> ModelSpec {
+fn demanding() -> ModelSpec {
     let vendors = [DeviceKind::Nvidia, DeviceKind::Amd].into();
     spec("demanding", Requirements { vendors, features: [fp8()].into() })
 }
@@ -245,13 +233,13 @@ fn membership() -> Membership {
 }
 
 /// A log with every kind of entry and every command that coordinators write.
-pub(super) fn log() -> Vec<Entry> {
+fn log() -> Vec<Entry> {
     let mut payloads = vec![Payload::Membership(membership()), Payload::Blank];
     let next = |payloads: &Vec<Payload>| payloads.len() as u64 + 1;
     let write = |index, session: Option<u64>, command| {
         let write = session.map(|id| WriteId { session: SessionId(id), sequence: Sequence(index) });
         let proposal = Proposal { stamp: UnixMillis(1000 + index), write, command };
-        Payload::Normal(LoggedWrite { proposal, format: PayloadFormat::Legacy })
+        Payload::Normal(proposal)
     };
 
     for command in coordinators_and_nodes() {
@@ -290,7 +278,7 @@ fn state_after(log: Vec<Entry>) -> ClusterState {
     let mut state = ClusterState::default();
     let first_refused = log.len() as u64 - refused().len() as u64 + 1;
     for Entry { log_id, payload } in log {
-        let EntryPayload::Normal(LoggedWrite { proposal, .. }) = payload else { continue };
+        let EntryPayload::Normal(proposal) = payload else { continue };
         let outcome = state.apply(log_id.index, proposal);
         let is_accepted = !matches!(outcome, CommandOutcome::Refused { .. } | CommandOutcome::Unchanged);
         let is_as_planned = if log_id.index < first_refused { is_accepted } else { is_refused(&outcome) };
@@ -314,53 +302,20 @@ fn open_snapshots(env: &Env) -> Snapshots {
     Snapshots::open(env.disk.clone(), "/snapshot".into(), Runtime::current()).expect("a readable snapshot")
 }
 
-async fn snapshot_file() -> Vec<u8> {
-    let env = Env::simulated(1);
-    let last = log().last().map(|entry| entry.log_id);
-    let meta = SnapshotMeta {
-        last_log_id: last,
-        last_membership: StoredMembership::new(Some(log_id(1)), membership()),
-    };
-
-    let data = bytes_of(&StateRecord(state_after(log()))).into();
-    open_snapshots(&env).save(Snapshot { meta, data }).await.expect("a write");
-    env.disk.read("/snapshot".as_ref()).expect("the file")
-}
-
-#[tokio::test]
-async fn every_record_on_disk_is_written_as_the_first_release_wrote_it() {
-    let vote = Vote { leader_id: LeaderId::new(3, CoordinatorId(1)), committed: true };
-    let mut records: Vec<(&str, Vec<u8>)> =
-        log().into_iter().map(|entry| ("entry", bytes_of(&EntryRecord::from(entry)))).collect();
-    records.push(("vote", bytes_of(&VoteRecord::from(vote))));
-    records.push(("log-id", bytes_of(&LogIdRecord::from(log_id(300)))));
-    records.push(("snapshot", snapshot_file().await));
-    records.push(("backup", backup().to_bytes().expect("a small backup")));
-    assert_golden(&records);
-}
-
 #[test]
-fn a_state_that_the_first_release_does_not_know_has_its_own_format() {
-    for command in [
-        Command::SetScheduling { node: NodeId(1), scheduling: SchedulingState::Cordoned },
-        Command::AddStreamKey { secret: StreamSecret([7; 32]), after: Epoch(0) },
-        Command::SetRegionStatus { region: region("us-1"), status: RegionStatus::Failed, expected: None },
-        Command::AddAuthority {
-            certificate: "a".to_owned(),
-            key: PrivateKey("b".to_owned()),
-            certificate_life_ms: 1,
-            after: 0,
-        },
-    ] {
-        let mut state = state_after(log());
-        let first_release = bytes_of(&StateRecord(state.clone()));
-        assert_eq!(state.apply(1000, command), CommandOutcome::Applied);
+fn votes_and_log_ids_are_written_as_the_first_release_wrote_them() {
+    let vote = Vote { leader_id: LeaderId::new(3, CoordinatorId(1)), committed: true };
 
-        let newer = bytes_of(&StateRecord(state.clone()));
-        assert_eq!((first_release[0], newer[0]), (3, 4));
+    assert_eq!(golden("vote"), [bytes_of(&VoteRecord::from(vote))]);
+    assert_eq!(golden("log-id"), [bytes_of(&LogIdRecord::from(log_id(300)))]);
+}
 
-        let StateRecord(decoded) = decode(&newer).expect("a state");
-        assert_eq!(decoded, state);
+/// A leader sends the entries of its old log to a follower in today's format.
+#[test]
+fn an_entry_of_the_first_release_is_the_same_after_it_is_written_again() {
+    for entry in log() {
+        let record = EntryRecord::from(entry);
+        assert_eq!(decode::<EntryRecord>(&bytes_of(&record)).unwrap(), record);
     }
 }
 

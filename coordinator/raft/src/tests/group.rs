@@ -339,7 +339,7 @@ async fn a_command_that_a_member_could_not_apply_is_refused_before_it_is_appende
     let three = Three::bootstrapped().await;
     let refused = |by| ProposeError::LevelTooLow {
         needed: put("acme").level(),
-        by: CoordinatorId(by),
+        by: CoordinatorId(by).to_string(),
         level: FeatureLevel(1),
     };
 
@@ -376,29 +376,6 @@ async fn a_refusal_takes_every_acknowledged_registration_into_account() {
         let puts = (1..=3).map(|id| three.propose(id, None, put("acme")));
         let puts = futures::future::join_all(puts).await;
         assert!(puts.iter().all(|put| matches!(put, CommandOutcome::Put { .. })), "round {round}: {puts:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn entries_have_named_fields_only_once_every_member_reads_them() {
-    let three = Three::bootstrapped().await;
-    three.register(FEATURE_LEVEL).await;
-
-    // Only the named format spells out the name of a command.
-    let has_named_put = |id: u64| {
-        let disk = Env::real().disk;
-        let log = three.folder.path().join(id.to_string()).join("log");
-        let segment = disk.read(&log.join(format!("{:020}.segment", 1))).expect("the first segment");
-        segment.windows(9).take(1 << 16).any(|window| window == b"PutTenant")
-    };
-
-    for (level, is_named) in [(FeatureLevel(4), false), (FEATURE_LEVEL, true)] {
-        three.write(1, register(3, level)).await;
-        three.until("the level everywhere", |three| three.all_know(3, level)).await;
-        for id in 1..=3 {
-            assert!(matches!(three.propose(id, None, put("acme")).await, CommandOutcome::Put { .. }));
-        }
-        three.until("the format in every log", |_| (1..=3).all(|id| has_named_put(id) == is_named)).await;
     }
 }
 

@@ -15,7 +15,7 @@ use openraft_rt_tokio::TokioRuntime;
 use tokio::runtime::Handle as Runtime;
 
 use crate::log::{LogLocation, LogStorage, SEGMENT_BYTES, SegmentedLog};
-use crate::record::{EntryRecord, LoggedWrite, PayloadFormat};
+use crate::record::EntryRecord;
 use crate::snapshot::Snapshots;
 use crate::state_machine::StateMachine;
 use crate::types::{DiskId, Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig};
@@ -69,7 +69,7 @@ fn commands() -> Vec<Entry> {
         capacity: Capacity::default(),
     };
     let commands = [bootstrap, join(1), join(2), join(1)];
-    let write = |command: Command| LoggedWrite { proposal: command.into(), format: PayloadFormat::Named };
+    let write = |command: Command| command.into();
     commands.into_iter().zip(1..).map(|(c, index)| entry(index, Payload::Normal(write(c)))).collect()
 }
 

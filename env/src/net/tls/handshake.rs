@@ -135,7 +135,7 @@ impl Tls {
             (Some(server), Some(client))
                 if self.config.local_plaintext && client.ip().to_canonical().is_loopback() =>
             {
-                Peer::Local { same_user: is_own_user(Arc::clone(&self.disk), client, server).await }
+                Peer::Local { same_user: is_own_user(client, server).await }
             }
             _ => Peer::Unencrypted,
         }

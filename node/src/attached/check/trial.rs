@@ -37,7 +37,7 @@ pub(crate) async fn try_engines(
             spec,
             layout: model.layout.as_ref(),
             traits: model.traits.as_ref(),
-            recipes: Some(&recipes),
+            recipes: &recipes,
         };
 
         let machine = Machine { gpu: view.gpu.map_or("", |gpu| &gpu.name), memory: machine_memory() };

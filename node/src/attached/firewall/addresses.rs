@@ -73,7 +73,7 @@ impl PeerAddresses {
             return known.clone();
         }
 
-        // A node of 0.1.5 cannot be asked, and usually has its engines on the address of its name.
+        // Also admit the address of its name, on which its engines usually are, in case the node does not answer.
         let (of_name, answer) = tokio::join!(
             timeout(TIMEOUT, look_up(endpoint.to_owned())),
             timeout(TIMEOUT, self.ask(uuid, endpoint))

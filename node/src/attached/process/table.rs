@@ -1,15 +1,12 @@
 //! The machine's processes, from `/proc`.
 #![expect(clippy::disallowed_methods, reason = "reads the system's list of processes")]
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 
+use procfs::process::{ProcState, Process, Stat, all_processes};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::{Deserialize, Serialize};
-
-/// The place of a process's start time among the fields of its `stat` that follow its name.
-const START_TIME_FIELD: usize = 19;
 
 /// One process, told apart from later ones that get its id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,12 +20,11 @@ pub(crate) struct ProcessIdentity {
 impl ProcessIdentity {
     /// Returns `None` if no process has this id, or if it has exited and only waits for its parent.
     pub(crate) fn of(pid: i32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let (_, fields) = stat.rsplit_once(") ").filter(|(_, fields)| !fields.starts_with('Z'))?;
-        let started = fields.split(' ').nth(START_TIME_FIELD)?.parse().ok()?;
+        let stat = stat(pid).filter(|stat| !matches!(stat.state(), Ok(ProcState::Zombie)))?;
 
+        // Keep the line break at the end, since the records of running engines have it.
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Some(Self { pid, started, boot_id })
+        Some(Self { pid, started: stat.starttime, boot_id })
     }
 
     pub(crate) fn is_alive(&self) -> bool {
@@ -48,26 +44,20 @@ impl ProcessIdentity {
     }
 }
 
+fn stat(pid: i32) -> Option<Stat> {
+    Process::new(pid).ok()?.stat().ok()
+}
+
 /// Returns the environment with which a process was started.
 pub(crate) fn environment(pid: i32) -> Vec<(OsString, OsString)> {
-    let variable = |entry: &[u8]| {
-        let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
-        Some((OsStr::from_bytes(name).to_owned(), OsStr::from_bytes(&value[1..]).to_owned()))
-    };
-
-    let entries = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    entries.split(|byte| *byte == 0).filter_map(variable).collect()
+    let variables = Process::new(pid).and_then(|process| process.environ());
+    variables.into_iter().flatten().collect()
 }
 
 /// Returns the id of each process with that of its parent.
 pub(crate) fn parents() -> Vec<(i32, i32)> {
-    let parent = |entry: fs::DirEntry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        // The name of a program may have spaces and parentheses.
-        Some((pid, stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?))
-    };
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(parent).collect()
+    let processes = all_processes().into_iter().flatten().flatten();
+    processes.filter_map(|process| Some((process.pid, process.stat().ok()?.ppid))).collect()
 }
 
 /// Returns a process and its descendants.
@@ -85,27 +75,20 @@ pub(crate) fn tree(root: i32) -> Vec<i32> {
 
 /// Returns whether a process is stopped by a signal. One that a profiler or a debugger holds is not.
 pub(crate) fn is_stopped(pid: i32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
+    stat(pid).is_some_and(|stat| matches!(stat.state(), Ok(ProcState::Stopped)))
 }
 
 /// Returns the bytes that a process and its descendants have read, plus their resident memory, which shows mapped files.
 pub(crate) fn loaded_bytes(root: i32) -> u64 {
     let mut sum = 0_u64;
-    for pid in tree(root) {
-        let [io, status] = ["io", "status"]
-            .map(|file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default());
-        let counts = [field(&io, "rchar:"), field(&io, "read_bytes:"), field(&status, "VmRSS:") << 10];
-        sum = counts.into_iter().fold(sum, u64::saturating_add);
+    for process in tree(root).into_iter().flat_map(Process::new) {
+        let read = process.io().map_or(0, |io| io.rchar.saturating_add(io.read_bytes));
+        let resident = process.stat().map_or(0, |stat| stat.rss.saturating_mul(procfs::page_size()));
+
+        sum = sum.saturating_add(read).saturating_add(resident);
     }
 
     sum
-}
-
-fn field(text: &str, name: &str) -> u64 {
-    text.lines()
-        .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
-        .unwrap_or(0)
 }
 
 #[cfg(test)]

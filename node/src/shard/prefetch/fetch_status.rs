@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use helixflow_actors::ShardError;
-use helixflow_model::Bytes;
+use helixflow_model::{Bytes, in_words};
 use tokio::sync::watch;
 use tokio::time::{Instant, interval};
 
@@ -78,8 +78,7 @@ impl FetchStatus {
 
         let left = match total.0.saturating_sub(done.0).checked_div(rate) {
             None => return Some(format!("{activity}: {done} of {total}")),
-            Some(seconds @ ..120) => format!("{seconds} s"),
-            Some(seconds) => format!("{} min", seconds.div_ceil(60)),
+            Some(seconds) => in_words(Duration::from_secs(seconds)),
         };
         Some(format!("{activity}: {done} of {total}, {}/s, {left} left", Bytes(rate)))
     }

@@ -15,7 +15,6 @@ use std::sync::{Arc, LazyLock};
 
 use helixflow_engine::kv::CacheSalt;
 use helixflow_model::TokenId;
-use helixflow_proto::compatibility::outdated;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::shard_generate_request::Prompt as Wire;
@@ -66,8 +65,6 @@ impl Prompt {
             Some(Wire::Tokens(tokens)) => return Ok(tokens.into()),
             Some(Wire::Infill(texts)) => return Ok(Self::Infill(texts)),
             Some(Wire::ChatInput(input)) => Box::new(input),
-            // The deprecated forms of a chat.
-            Some(_) => return Err(status(Reason::Refused, outdated("the coordinator of this request"))),
         };
 
         let schema = match (request.json_schema.is_empty(), request.schema_is_for_calls) {

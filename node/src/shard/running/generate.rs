@@ -266,7 +266,6 @@ impl EngineShard {
             default_sampling,
             is_parsed_by_node: answer.is_some() || chat.is_some(),
             renderer: chat.as_ref().map(|chat| chat.renderer).unwrap_or_default().into(),
-            knows_penalties: true,
             is_attached: self.attached.is_some(),
         }
     }

@@ -92,8 +92,7 @@ impl EngineShard {
         self.metrics.record_usage(&Usage { prompt: prompt_tokens, ..Usage::default() });
 
         let (model, model_version) = self.model();
-        let start =
-            v1::EmbedStart { model, model_version, prompt_tokens, has_unknown_tokens, knows_options: true };
+        let start = v1::EmbedStart { model, model_version, prompt_tokens, has_unknown_tokens };
         Ok(embedding::messages(start, count, receiver, deadline, request))
     }
 

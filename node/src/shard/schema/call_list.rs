@@ -1,6 +1,4 @@
 //! Turns the schema of one tool call into that of a list of calls. Pure.
-//!
-//! The node does this, and not the gateway, because a node of an earlier release would return the list as text.
 
 use serde_json::{Value, json};
 

@@ -86,10 +86,7 @@ impl TokenConstraint for GuidedConstraint {
 
     fn push(&mut self, token: TokenId) -> Result<(), ConstraintFailure> {
         let Grammar::Answer(schema) = &mut self.grammar else {
-            // A node of an earlier release has begun a forced call without its marker. It also closes the reasoning with other
-            // tokens, which does no harm.
-            let required = self.guide.forced().filter(|_| !self.guide.is_reasoning());
-            let is_allowed = required.is_none_or(|forced| forced == token) && self.try_push(token)?;
+            let is_allowed = self.try_push(token)?;
             let text = "a tool call does not match its schema";
             return if is_allowed { Ok(()) } else { Err(ConstraintFailure(text.to_owned())) };
         };

@@ -3,7 +3,6 @@
 //! A process reads its template and then jobs, and answers each job. Each message is its length and its MessagePack, which copies long
 //! texts as they are.
 
-use std::fs;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -16,6 +15,7 @@ use helixflow_text::{
     ChatError, Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource,
 };
 use parking_lot::Mutex;
+use procfs::process::Process;
 use rustix::process::{DumpableBehavior, Resource, Rlimit, getpriority_process, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -208,10 +208,7 @@ fn set_limit(resource: Resource, limit: u64) -> io::Result<()> {
     Ok(setrlimit(resource, Rlimit { current: Some(limit.min(maximum.unwrap_or(limit))), maximum })?)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the kernel's view of this process")]
 fn address_space() -> io::Result<u64> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let kib =
-        status.lines().find_map(|line| line.strip_prefix("VmSize:")?.split_whitespace().next()?.parse().ok());
-    kib.map(|kib: u64| kib << 10).ok_or_else(|| io::Error::other("/proc/self/status has no VmSize"))
+    let stat = Process::myself().and_then(|process| process.stat());
+    Ok(stat.map_err(io::Error::other)?.vsize)
 }

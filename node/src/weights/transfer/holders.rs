@@ -15,8 +15,8 @@ use helixflow_proto::v1::weight_service_client::WeightServiceClient;
 use helixflow_proto::v1::{LocateWeightsRequest, ReadWeightsRequest, WeightFileState};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::partial_file::{FetchJob, PartialFile};
 use crate::peers::PeerNetwork;
@@ -64,8 +64,6 @@ pub(crate) enum LocateReply {
         files: Vec<FileState>,
     },
     Distant(Vec<FileState>),
-    /// A node of an earlier release cannot be asked.
-    Unknown,
     /// The node has not answered in time, as when its disk stalls.
     Late,
     Silent,
@@ -75,7 +73,6 @@ impl LocateReply {
     pub(crate) fn may_have(&self, index: usize) -> bool {
         match self {
             Self::Near { files, .. } | Self::Distant(files) => files.get(index) == Some(&FileState::Stored),
-            Self::Unknown => true,
             Self::Late | Self::Silent => false,
         }
     }
@@ -111,7 +108,6 @@ impl Holder {
         .await
         {
             Ok(Ok(answer)) => answer.into_inner(),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => return LocateReply::Unknown,
             failure => {
                 *self.silent_until.lock() = start + start.elapsed() * SILENCE_FACTOR;
                 return if failure.is_err() { LocateReply::Late } else { LocateReply::Silent };

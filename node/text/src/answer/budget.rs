@@ -34,7 +34,7 @@ impl ThinkingBudget {
     }
 
     /// Returns the next token of the closing marker, once the budget is used up.
-    pub(super) fn marker_token(&self) -> Option<TokenId> {
+    fn marker_token(&self) -> Option<TokenId> {
         let is_due = self.tokens_left <= u32::from(self.line_break.is_some());
         self.marker.get(self.written).copied().filter(|_| is_due)
     }

@@ -65,9 +65,9 @@ impl SchemaGuide {
         self.active_budget()?.forced()
     }
 
-    /// Whether this next token comes from a node and not from the model. A node of an earlier release closes the reasoning without a line break.
+    /// Whether this next token comes from a node and not from the model.
     pub fn is_forced(&self, token: TokenId) -> bool {
-        [self.forced(), self.active_budget().and_then(ThinkingBudget::marker_token)].contains(&Some(token))
+        self.forced() == Some(token)
     }
 
     fn active_budget(&self) -> Option<&ThinkingBudget> {

@@ -1,4 +1,4 @@
-//! The crate re-exports every type in its signatures, and the type names of earlier releases still compile.
+//! The crate re-exports every type in its signatures.
 #![expect(clippy::disallowed_methods, reason = "the test reads the crate's source")]
 
 use std::collections::BTreeSet;
@@ -58,22 +58,4 @@ fn a_model_is_written_with_the_fields_of_the_first_release() {
         requires: None,
     };
     assert!(helixflow_model::ModelSpec::try_from(model).is_ok_and(|spec| spec.profile.is_none()));
-}
-
-#[test]
-#[expect(deprecated, reason = "it tests the deprecated names")]
-fn former_type_names_mean_the_current_types() {
-    use std::any::TypeId;
-
-    use helixflow_model as model;
-    use helixflow_proto::shown;
-
-    type Former =
-        (model::BoardId, model::BoardInfo, model::BoardLimits, model::BoardReading, model::BoardReport);
-    type Current = (model::GpuId, model::GpuInfo, model::GpuLimits, model::GpuReading, model::GpuReport);
-    assert_eq!(
-        TypeId::of::<(Former, model::BoardAssessment, model::BoardTraits, shown::ShownBoard)>(),
-        TypeId::of::<(Current, model::GpuAssessment, model::GpuTraits, shown::ShownGpu)>()
-    );
-    assert_eq!(model::ArchitectureName::from(model::Architecture::Qwen3).as_str(), "qwen3");
 }

@@ -103,7 +103,6 @@ impl Node {
             node: id,
             region: REGION.to_owned(),
             advertise: address.clone(),
-            // A coordinator takes a report without this for one from a release that is too old.
             process: Some(Default::default()),
             ..Default::default()
         };

@@ -74,7 +74,6 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         data_ranks: Vec::new(),
         cache: None,
         rank: None,
-        takes_chat_input: true,
         requests: Default::default(),
         fence: Some(fence),
         epoch: 1,

@@ -4,7 +4,6 @@ use helixflow_model::{NodeId, ReplicaId};
 use helixflow_proto::v1::ReplicaCheck;
 use helixflow_proto::v1::replica_check::{Kind, Outcome as CheckOutcome};
 use tokio::sync::OnceCell;
-use tonic::Code;
 
 use super::replicas::Replicas;
 use super::{Miss, Outcome, failed, skipped};
@@ -32,14 +31,9 @@ impl EachReplica {
 
 async fn ask(replicas: &Replicas<'_>) -> Result<Results, Miss> {
     let model = replicas.served().await?.deployment.name;
+    let checks = replicas.client.check_replicas(&model).await?;
 
-    match replicas.client.check_replicas(&model).await {
-        Ok(checks) => Ok(Results { model, checks }),
-        Err(error) if error.status().is_some_and(|status| status.code() == Code::Unimplemented) => {
-            Err(skipped("it needs coordinators of 0.1.6 or later"))
-        }
-        Err(error) => Err(error.into()),
-    }
+    Ok(Results { model, checks })
 }
 
 impl Results {

@@ -125,16 +125,6 @@ fn failed_and_frozen_sensors_are_marked_in_place_of_their_values() {
 }
 
 #[test]
-fn the_violations_of_an_older_coordinator_are_first_and_its_warnings_last() {
-    let mut wire = samples::fleet();
-    wire.violations = vec!["a layer is missing".to_owned()];
-    wire.warnings = vec!["two regions do not survive the loss of one ".repeat(3)];
-    let text = frame_text(wire, (80, 40));
-    let at = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what} in\n{text}"));
-    assert!(at("violation: a layer") < at("REGION") && at("REPLICA") < at("warning: two regions"));
-}
-
-#[test]
 fn a_critical_problem_is_first_and_a_warning_last() {
     use helixflow_proto::v1::{ClusterProblem, ProblemList, ProblemSeverity};
 

@@ -55,10 +55,6 @@ struct AssistantMessage {
 /// The call of a tool.
 #[derive(Debug, Serialize, JsonSchema)]
 struct CallObject {
-    /// Only in pieces of an answer.
-    // Never set here, but clients that were generated for earlier releases have the field.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    index: Option<usize>,
     id: String,
     #[serde(rename = "type")]
     kind: &'static str,
@@ -89,15 +85,9 @@ impl CallObject {
     fn new(ToolCallStart { id, name, .. }: ToolCallStart, arguments: String, is_custom: bool) -> Self {
         if is_custom {
             let custom = Some(CustomCall { name, input: whole_input(&arguments) });
-            Self { index: None, id, kind: CUSTOM, function: None, custom }
+            Self { id, kind: CUSTOM, function: None, custom }
         } else {
-            Self {
-                index: None,
-                id,
-                kind: FUNCTION,
-                function: Some(CallFunction { name, arguments }),
-                custom: None,
-            }
+            Self { id, kind: FUNCTION, function: Some(CallFunction { name, arguments }), custom: None }
         }
     }
 }

@@ -84,10 +84,7 @@ impl ApiError {
             self.code = StatusCode::BAD_REQUEST;
         }
 
-        // A node of 0.1.5 refuses the prompt on which its engine has stalled.
-        if (self.error.is_stall && self.error.reason == Reason::InvalidParameter)
-            || self.error.reason == Reason::RequestCrashesEngine
-        {
+        if self.error.reason == Reason::RequestCrashesEngine {
             self.name = INVALID_PROMPT;
         }
 

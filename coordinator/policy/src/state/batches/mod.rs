@@ -29,7 +29,7 @@ const MAX_BATCHES: usize = 2000;
 /// A change of files and batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BatchChange {
-    /// [`Self::FinishUpload`] for an upload that the state does not know, while a coordinator runs 0.1.4.
+    /// [`Self::FinishUpload`] for an upload that the state does not know. Only the logs of 0.1.4 have it.
     AddFile(BatchFile, Option<KeyId>),
     /// Deletes a file.
     RemoveFile(String),
@@ -51,28 +51,6 @@ pub enum BatchChange {
     AbortUpload(String),
     /// Takes over the parts that other clusters with the same name have stored in the object store until now.
     AdoptStore,
-}
-
-impl BatchChange {
-    /// Whether 0.1.4 cannot apply it.
-    pub(super) fn has_details(&self) -> bool {
-        match self {
-            Self::AddBatch(batch) => batch.results.details.is_some() || batch.input_bytes.is_some(),
-            Self::Step(_, BatchStep::Checkpoint(results)) => results.details.is_some(),
-            Self::Step(_, step) => {
-                matches!(
-                    step,
-                    BatchStep::SetModel(_) | BatchStep::SetWaitingReason(_) | BatchStep::CancelAsAdmin
-                )
-            }
-            Self::AddFile(..) | Self::RemoveFile(_) | Self::Lease(..) | Self::Expire => false,
-            Self::BeginUpload(..)
-            | Self::GrowUpload(..)
-            | Self::FinishUpload(..)
-            | Self::AbortUpload(_)
-            | Self::AdoptStore => true,
-        }
-    }
 }
 
 /// A step of one batch.

@@ -158,7 +158,7 @@ impl ClusterState {
         // The webhooks have long been told how the problems of that time ended.
         self.problem_log = std::sync::Arc::default();
 
-        if let Some(identity) = self.identity.as_ref().filter(|_| self.stores_batch_details()) {
+        if let Some(identity) = self.identity.as_ref().filter(|_| self.marks_batch_files()) {
             self.batches.store = StoreClaim { lineage: identity.incarnation.0, adopted: UnixMillis(0) };
         }
         self

@@ -7,7 +7,7 @@ use helixflow_model::{
     ModelId, ModelSource, ModelSpec, NodeId, Region, RegionStatus, Role, SchedulingState, Sequence,
     SessionId, TenantId, UnixMillis,
 };
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::frozen::{Frozen, OldOf, Unused, copy_of_struct, freeze_enums};
 use crate::state::{
@@ -16,38 +16,13 @@ use crate::state::{
     StreamSecret, TenantQuotas, TenantSettings, Traffic, VersionSettings, Voting,
 };
 
-/// A command as coordinators up to feature level 4 write it.
-#[derive(Serialize, Deserialize)]
+/// A command as releases 0.1.0 to 0.1.2 wrote it.
+#[derive(Deserialize)]
 #[serde(transparent)]
 pub struct LegacyCommand(OldOf<Command>);
 
-impl LegacyCommand {
-    /// Returns `None` for a command of a higher level.
-    pub fn of(command: &Command) -> Option<Self> {
-        command.to_old().map(Self)
-    }
-}
-
 impl From<LegacyCommand> for Command {
     fn from(legacy: LegacyCommand) -> Self {
-        Self::from_old(legacy.0)
-    }
-}
-
-/// An outcome as coordinators up to feature level 4 write it.
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct LegacyOutcome(OldOf<CommandOutcome>);
-
-impl LegacyOutcome {
-    /// Returns `None` for an outcome that only a cluster of a higher level has.
-    pub fn of(outcome: &CommandOutcome) -> Option<Self> {
-        outcome.to_old().map(Self)
-    }
-}
-
-impl From<LegacyOutcome> for CommandOutcome {
-    fn from(legacy: LegacyOutcome) -> Self {
         Self::from_old(legacy.0)
     }
 }
@@ -101,19 +76,6 @@ freeze_enums! {
         SetQuotas { tenant: TenantId, quotas: TenantQuotas },
         RecordUsage { month: Month, tokens: Vec<(Consumer, u64)> },
     }
-    to_old {
-        Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. }
-        | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
-        | Self::RecordAdapter { .. } | Self::RecordHandover { .. } | Self::RecordFinding { .. } | Self::RecordProblems { .. }
-        | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. }
-        | Self::BlockRequest { .. } | Self::SetRecipe { .. } | Self::SetCacheSecret { .. } | Self::ChangePeople { .. }
-        | Self::ChangeRecovery { .. } | Self::LiftBlocks { .. } | Self::SetRestarts { .. } | Self::RecordVerdict { .. }
-        | Self::Decision { .. } => None,
-        Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
-        Self::AddVersion { spec, settings: None } => {
-            UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
-        },
-    }
     from_old {
         Old::AddModel(spec) => Self::AddVersion { spec: spec.into(), settings: None },
         Old::AddModelRequiring(spec) => Self::AddVersion { spec: spec.into(), settings: None },
@@ -126,8 +88,7 @@ freeze_enums! {
         PlaceReplica { model: ModelId, version: String, shards: Vec<Shard>, reason: MoveReason },
         RemoveReplica { fence: Fence, reason: MoveReason },
         MoveReplica { fence: Fence, shards: Vec<Shard>, reason: MoveReason },
-    }
-    to_old { Self::AdoptGpus { .. } => None, };
+    };
 }
 
 freeze_enums! {
@@ -169,21 +130,13 @@ freeze_enums! {
         InvalidJoinToken,
         NoAuthority,
         JoinTokenOfRegion { region: Region },
-    }
-    to_old {
-        Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
-        | Self::MissingBase { .. } | Self::PrefillPool { .. } | Self::Batch { .. } | Self::Console { .. }
-        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::RecipeOverlaps { .. } | Self::TooManyPowerBudgets { .. }
-        | Self::OtherTerm { .. } | Self::Rehearsal => None,
     };
     Resource {
         Coordinators, Nodes, Models, Replicas, Shards, Moves, Generations, Tenants, Keys [Reserved(Unused)],
         Sessions, HeatChanges, Authorities, RevokedCertificates, JoinTokens, RevokedTokens, Usages,
-    }
-    to_old { Self::ModelFiles | Self::Recipes => None, };
+    };
     Field {
         Address, Version, Layers, Context, Sha256, Sources, ReplicaCount, DisplayName, LeaderRegions, Gpus,
         Requirements, ModelRegions, Traffic, Scheduling, Chunks, Authority, JoinToken, SigningKey, AccessToken, Usage,
-    }
-    to_old { Self::Files | Self::Aliases | Self::Inventory | Self::Deployment | Self::Recipe => None, };
+    };
 }

@@ -1,4 +1,4 @@
-//! The conversion between a type and its frozen copy, and the macros that declare such copies.
+//! The conversion of a frozen copy into its type, and the macros that declare such copies.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use helixflow_model::{
     Incarnation, KeyId, ModelId, NodeId, Region, ReplicaId, Sequence, SessionId, TenantId, UnixMillis,
 };
 use serde::{
-    Deserialize, Deserializer, Serialize, Serializer,
+    Deserialize, Deserializer,
     de::{DeserializeOwned, Error},
 };
 
@@ -19,10 +19,7 @@ use crate::state::{Key, KeyDigest, KeyTable, Month, NodeUuid, PrivateKey, Shared
 /// A type that the positional formats contain.
 pub(crate) trait Frozen: Sized {
     /// Its frozen copy.
-    type Old: Serialize + DeserializeOwned;
-
-    /// Returns `None` if the copy would lose something.
-    fn to_old(&self) -> Option<Self::Old>;
+    type Old: DeserializeOwned;
 
     fn from_old(old: Self::Old) -> Self;
 }
@@ -31,32 +28,19 @@ pub(crate) trait Frozen: Sized {
 pub(super) type OldOf<T> = <T as Frozen>::Old;
 
 /// The payload of a variant that no release wrote. It has no value, so bytes that name the variant are refused.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 pub(crate) enum Unused {}
 
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-/// Declares a copy of a struct with these fields in this order. It holds a value only if the `newer` fields have their defaults.
+/// Declares a copy of a struct with these fields in this order. The `newer` fields get their defaults.
 macro_rules! copy_of_struct {
     (
         $(#[$doc:meta])* $visibility:vis $copy:ident = $type:ident { $($field:ident: $of:ty),* $(,)? }
         $(newer { $($newer:ident),* })?
     ) => {
         $(#[$doc])*
-        #[derive(Serialize, Deserialize)]
+        #[derive(Deserialize)]
         $visibility struct $copy {
             $($field: OldOf<$of>,)*
-        }
-
-        impl $copy {
-            /// Returns `None` if the value has something that this format lacks.
-            $visibility fn of(value: &$type) -> Option<Self> {
-                let $type { $($field,)* $($($newer,)*)? } = value;
-                $($(super::frozen::is_default($newer).then_some(())?;)*)?
-                Some(Self { $($field: <$of>::to_old($field)?,)* })
-            }
         }
 
         impl From<$copy> for $type {
@@ -76,10 +60,6 @@ macro_rules! freeze_structs {
             impl Frozen for $type {
                 type Old = Old;
 
-                fn to_old(&self) -> Option<Old> {
-                    Old::of(self)
-                }
-
                 fn from_old(old: Old) -> Self {
                     old.into()
                 }
@@ -89,18 +69,17 @@ macro_rules! freeze_structs {
 }
 
 /// Implements [`Frozen`] for enums with these variants in this order. Variants in brackets exist only in the copy, `Old`. The arms
-/// under `to_old` and `from_old` convert the variants that only one side has.
+/// under `from_old` convert them.
 macro_rules! freeze_enums {
     ($(
         $(#[$attribute:meta])* $type:ident {$(
             $variant:ident $({ $($field:ident: $of:ty),* })? $(($($item:ident: $item_of:ty),*))?
             $([$($dropped:ident($($payload:ty),*)),*])?
         ),* $(,)?}
-        $(to_old { $($new:pat => $to_old:expr,)* })?
         $(from_old { $($old:pat => $from_old:expr,)* })?;
     )*) => {$(
         const _: () = {
-            #[derive(Serialize, Deserialize)]
+            #[derive(Deserialize)]
             $(#[$attribute])*
             pub(crate) enum Old {$(
                 $variant $({ $($field: OldOf<$of>),* })? $(($(OldOf<$item_of>),*))?,
@@ -109,15 +88,6 @@ macro_rules! freeze_enums {
 
             impl Frozen for $type {
                 type Old = Old;
-
-                fn to_old(&self) -> Option<Old> {
-                    match self {
-                        $(Self::$variant $({ $($field),* })? $(($($item),*))? => Some(
-                            Old::$variant $({ $($field: $field.to_old()?),* })? $(($($item.to_old()?),*))?
-                        ),)*
-                        $($($new => $to_old,)*)?
-                    }
-                }
 
                 fn from_old(old: Old) -> Self {
                     match old {
@@ -140,10 +110,6 @@ macro_rules! freeze_scalars {
         impl Frozen for $type {
             type Old = Self;
 
-            fn to_old(&self) -> Option<Self> {
-                Some(Clone::clone(self))
-            }
-
             fn from_old(old: Self) -> Self {
                 old
             }
@@ -160,10 +126,6 @@ freeze_scalars! {
 impl<T: Frozen> Frozen for Option<T> {
     type Old = Option<T::Old>;
 
-    fn to_old(&self) -> Option<Self::Old> {
-        self.as_ref().map_or(Some(None), |value| value.to_old().map(Some))
-    }
-
     fn from_old(old: Self::Old) -> Self {
         old.map(T::from_old)
     }
@@ -171,10 +133,6 @@ impl<T: Frozen> Frozen for Option<T> {
 
 impl<T: Frozen> Frozen for Arc<T> {
     type Old = T::Old;
-
-    fn to_old(&self) -> Option<T::Old> {
-        T::to_old(self)
-    }
 
     fn from_old(old: T::Old) -> Self {
         Self::new(T::from_old(old))
@@ -184,10 +142,6 @@ impl<T: Frozen> Frozen for Arc<T> {
 impl<A: Frozen, B: Frozen> Frozen for (A, B) {
     type Old = (A::Old, B::Old);
 
-    fn to_old(&self) -> Option<Self::Old> {
-        Some((self.0.to_old()?, self.1.to_old()?))
-    }
-
     fn from_old((first, second): Self::Old) -> Self {
         (A::from_old(first), B::from_old(second))
     }
@@ -195,13 +149,9 @@ impl<A: Frozen, B: Frozen> Frozen for (A, B) {
 
 /// Implements [`Frozen`] for collections: each is a length, then its items or its pairs of key and value.
 macro_rules! freeze_collections {
-    ($([$($generics:tt)*] $type:ty: $item:ty = $to_old:expr;)*) => {$(
+    ($([$($generics:tt)*] $type:ty: $item:ty;)*) => {$(
         impl<$($generics)*> Frozen for $type {
             type Old = Vec<OldOf<$item>>;
-
-            fn to_old(&self) -> Option<Self::Old> {
-                self.iter().map($to_old).collect()
-            }
 
             fn from_old(old: Self::Old) -> Self {
                 old.into_iter().map(<$item>::from_old).collect()
@@ -211,18 +161,14 @@ macro_rules! freeze_collections {
 }
 
 freeze_collections! {
-    [T: Frozen] Vec<T>: T = T::to_old;
-    [T: Frozen + Ord] BTreeSet<T>: T = T::to_old;
-    [K: Frozen + Ord, V: Frozen] BTreeMap<K, V>: (K, V) = |(key, value)| key.to_old().zip(value.to_old());
-    [K: Frozen + Ord, V: Frozen] SharedMap<K, V>: (K, V) = |(key, value)| key.to_old().zip(value.to_old());
+    [T: Frozen] Vec<T>: T;
+    [T: Frozen + Ord] BTreeSet<T>: T;
+    [K: Frozen + Ord, V: Frozen] BTreeMap<K, V>: (K, V);
+    [K: Frozen + Ord, V: Frozen] SharedMap<K, V>: (K, V);
 }
 
 impl Frozen for KeyTable {
     type Old = OldOf<SharedMap<KeyId, Key>>;
-
-    fn to_old(&self) -> Option<Self::Old> {
-        self.by_id().to_old()
-    }
 
     fn from_old(old: Self::Old) -> Self {
         SharedMap::from_old(old).into()
@@ -232,17 +178,8 @@ impl Frozen for KeyTable {
 /// The architectures that were variants of an enum, in their order.
 const ARCHITECTURES: [&str; 6] = ["llama", "qwen2", "qwen3", "gemma3", "other", "bert"];
 
-/// An architecture that is written as its index in [`ARCHITECTURES`].
-pub(crate) struct IndexedArchitecture {
-    index: u32,
-    name: ArchitectureName,
-}
-
-impl Serialize for IndexedArchitecture {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u32(self.index)
-    }
-}
+/// An architecture that is stored as its index in [`ARCHITECTURES`].
+pub(crate) struct IndexedArchitecture(ArchitectureName);
 
 impl<'de> Deserialize<'de> for IndexedArchitecture {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -250,19 +187,14 @@ impl<'de> Deserialize<'de> for IndexedArchitecture {
         let name = ARCHITECTURES.get(index as usize).and_then(|name| name.parse().ok());
         let name =
             name.ok_or_else(|| Error::custom(format_args!("no architecture has the index {index}")))?;
-        Ok(Self { index, name })
+        Ok(Self(name))
     }
 }
 
 impl Frozen for ArchitectureName {
     type Old = IndexedArchitecture;
 
-    fn to_old(&self) -> Option<Self::Old> {
-        let (index, _) = (0..).zip(ARCHITECTURES).find(|(_, name)| *name == self.as_str())?;
-        Some(IndexedArchitecture { index, name: self.clone() })
-    }
-
     fn from_old(old: Self::Old) -> Self {
-        old.name
+        old.0
     }
 }

@@ -1,26 +1,15 @@
-//! The stored form of pools. Feature level 11 keeps each prefill pool among the models, with a copy of its version's settings.
+//! The stored form of pools. Release 0.1.4 kept each prefill pool among the models, with a copy of its version's settings.
 
 use std::sync::Arc;
 
 use helixflow_model::{PoolRole, decode_model_id};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::state::level::POOLS;
 use crate::state::{ClusterState, FurtherPool, ModelKey};
 
 impl Serialize for ClusterState {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if self.feature_level() >= POOLS {
-            return Self::serialize(self, to);
-        }
-
-        let mut old = Self { pools: Arc::default(), ..self.clone() };
-        for pool in self.pools().filter(|pool| pool.role != PoolRole::Main) {
-            Arc::make_mut(&mut old.models).insert(pool.key.clone(), pool.spec.clone());
-            old.put_version_settings(pool.key.clone(), self.version_settings(pool.version).clone());
-        }
-
-        Self::serialize(&old, to)
+        Self::serialize(self, to)
     }
 }
 

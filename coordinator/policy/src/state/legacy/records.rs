@@ -11,7 +11,7 @@ use helixflow_model::{
     NodeId, Region, RegionStatus, ReplicaId, Requirements, Role, SchedulingState, Sequence, SessionId,
     TenantId, UnixMillis, WeightChunk,
 };
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::frozen::{Frozen, OldOf, copy_of_struct, freeze_enums, freeze_structs};
 use crate::state::{
@@ -23,7 +23,7 @@ use crate::state::{
 };
 
 copy_of_struct! {
-    /// The state in snapshot format 3, which every release reads.
+    /// The state in snapshot format 3, of release 0.1.0.
     pub LegacyStateV3 = ClusterState {
         identity: Option<ClusterIdentity>, coordinators: BTreeMap<CoordinatorId, Coordinator>,
         nodes: BTreeMap<NodeId, Node>, models: Arc<BTreeMap<ModelKey, ModelSpec>>,
@@ -36,7 +36,7 @@ copy_of_struct! {
 }
 
 copy_of_struct! {
-    /// The state in snapshot format 4, which coordinators of feature level 4 read.
+    /// The state in snapshot format 4, of releases 0.1.1 and 0.1.2.
     pub LegacyStateV4 = ClusterState {
         identity: Option<ClusterIdentity>, coordinators: BTreeMap<CoordinatorId, Coordinator>,
         nodes: BTreeMap<NodeId, Node>, models: Arc<BTreeMap<ModelKey, ModelSpec>>,
@@ -137,9 +137,6 @@ freeze_enums! {
         NodeLost { node: NodeId },
         ReplicaFailed { node: NodeId },
         GpusDrain { node: NodeId },
-    }
-    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded | Self::Evicted { .. }
-        | Self::Yielded { .. } | Self::MakesRoom { .. } | Self::GroupRestarted | Self::NoDecoder | Self::NoPrefill | Self::Replaced { .. }
-        | Self::Adopted | Self::Restarted { .. } | Self::FailedChecks => None, };
+    };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }

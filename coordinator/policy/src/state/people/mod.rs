@@ -143,19 +143,6 @@ pub enum PeopleChange {
     LeaveGroups(AccountId, BTreeSet<String>),
 }
 
-impl PeopleChange {
-    /// Whether 0.1.5 cannot apply it.
-    pub(super) const fn has_accounts(&self) -> bool {
-        match self {
-            Self::Add(_, sign_in) => {
-                sign_in.person.account.is_some() || sign_in.inviter.is_some() || !sign_in.groups.is_empty()
-            }
-            Self::RevokeAccount(_) | Self::LeaveGroups(..) => true,
-            Self::UseLink { .. } | Self::SignOut(_) | Self::AddKey { .. } | Self::Revoke(_) => false,
-        }
-    }
-}
-
 fn refusal(advice: impl Into<String>) -> CommandRefusal {
     CommandRefusal::Console { advice: advice.into() }
 }

@@ -22,7 +22,7 @@ pub struct Revocation {
 impl ClusterState {
     /// Returns the sign-ins, keys and batches of the person with this name.
     pub fn revocation_of_person(&self, name: &str) -> Revocation {
-        // Coordinators of 0.1.5 compare the capitals too, and cancel no batches.
+        // Replay the logs of 0.1.5 as it did: compare the capitals too, and cancel no batches.
         if !self.knows_accounts() {
             return Revocation { batches: BTreeSet::new(), ..self.all_held_by(|holder| holder.name == name) };
         }

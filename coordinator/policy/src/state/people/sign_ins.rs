@@ -93,7 +93,7 @@ impl ClusterState {
         if let Some(account) = person.account {
             self.bind_account(account, person, sign_in.groups.first());
         } else {
-            // Coordinators of 0.1.5 know a person only by the name, and do the same.
+            // Go by the name, which is all that the logs of 0.1.5 have.
             self.keys.remove_if(|key| {
                 key.tenant != person.tenant
                     && key.owner.as_ref().is_some_and(|owner| owner.name == person.name)

@@ -5,13 +5,13 @@ use std::io;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use helixflow_model::{Epoch, FeatureLevel};
-use helixflow_policy::state::{CommandOutcome, NAMED_FIELDS};
+use helixflow_policy::state::CommandOutcome;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
 use super::{Bug, Types};
 use crate::codec::{decode, encode};
-use crate::record::{LoggedWrite, PayloadFormat, StateRecord};
+use crate::record::StateRecord;
 use crate::state_machine::{Builder, StateMachine};
 use crate::types::{LogId, OpenraftSnapshot, SnapshotMeta, StoredMembership};
 
@@ -42,11 +42,11 @@ impl PlantedStateMachine {
 
 type Item = io::Result<EntryResponder<Types>>;
 
-/// Changes an entry as the bug would. An older build fails on a newer command or format.
+/// Changes an entry as the bug would. An older build fails on a newer command.
 fn alter(item: Item, bug: Option<Bug>, replica: u64, level: FeatureLevel) -> Item {
     let (mut entry, responder) = item?;
-    if let EntryPayload::Normal(LoggedWrite { proposal, format }) = &entry.payload
-        && (proposal.command.level() > level || (*format == PayloadFormat::Named && level < NAMED_FIELDS))
+    if let EntryPayload::Normal(proposal) = &entry.payload
+        && proposal.command.level() > level
     {
         return Err(io::Error::other(format!("{proposal} is newer than this build")));
     }
@@ -65,7 +65,7 @@ fn alter(item: Item, bug: Option<Bug>, replica: u64, level: FeatureLevel) -> Ite
             return Ok((entry, None));
         }
         Some(Bug::NumberForgotten) => {
-            if let EntryPayload::Normal(LoggedWrite { proposal, .. }) = &mut entry.payload {
+            if let EntryPayload::Normal(proposal) = &mut entry.payload {
                 proposal.write = None;
             }
         }

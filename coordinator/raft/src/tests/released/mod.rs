@@ -45,7 +45,7 @@ fn backup_file(name: &str) -> Vec<u8> {
     Env::real().disk.read(&folder(name).join("backup")).unwrap()
 }
 
-fn backup(name: &str) -> Backup {
+pub(super) fn backup(name: &str) -> Backup {
     Backup::from_bytes(&backup_file(name)).unwrap()
 }
 

@@ -25,8 +25,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) spec: &'a ModelSpec,
     pub(crate) layout: Option<&'a ModelLayout>,
     pub(crate) traits: Option<&'a ModelTraits>,
-    /// The recipes that admins have added; `None` if the cluster cannot store a recipe yet.
-    pub(crate) recipes: Option<&'a BTreeMap<String, Recipe>>,
+    /// The recipes that admins have added.
+    pub(crate) recipes: &'a BTreeMap<String, Recipe>,
 }
 
 /// The machine on which it would run.
@@ -61,11 +61,11 @@ pub(crate) fn assess(
     model: Candidate<'_>,
 ) -> Assessment {
     let site = EngineSite { config, facts: answer.and_then(|answer| answer.as_ref().ok()), gpu: machine.gpu };
-    let recipe = model.recipes.and_then(|added| recipes::find(added, config, model.spec));
+    let recipe = recipes::find(model.recipes, config, model.spec);
     let sections = site.sections(recipe.map_or(&[], |(_, recipe)| &recipe.settings), model.spec);
     let recipe =
         recipe.map(|(name, recipe)| VersionRecipe::new(name, recipe, host_memory(&sections, model.traits)));
-    let mut adapted = site.adapt(&ModelSpec { recipe: recipe.clone().map(Box::new), ..model.spec.clone() });
+    let adapted = site.adapt(&ModelSpec { recipe: recipe.clone().map(Box::new), ..model.spec.clone() });
     let input = parsing::input(&adapted, model.traits);
     let command = command_line::example(&adapted, &input);
 
@@ -91,14 +91,8 @@ pub(crate) fn assess(
         found.notes.extend(parsing::notes(site, &adapted, &input, &command));
     }
 
-    // A cluster that cannot store recipes cannot store that an engine fits the context either, so it gets the cautious figures.
-    let can_store_fitting = model.recipes.is_some();
-    adapted.config.version.take_if(|_| !can_store_fitting);
-
     let corrections = Corrections::new(model.traits, &sections);
     let sizing = model.layout.and_then(|layout| sizing(&adapted.config, &adapted.spec, layout, corrections));
-    let sizing =
-        sizing.map(|sizing| GpuSizing { fits_context: sizing.fits_context && can_store_fitting, ..sizing });
 
     Assessment { recipe, sizing, command: command_line::without_secrets(command), ..found }
 }

@@ -57,7 +57,7 @@ impl Case {
             spec: &self.spec,
             layout: Some(&layout),
             traits: Some(&self.traits),
-            recipes: Some(&recipes),
+            recipes: &recipes,
         };
 
         assess(

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use helixflow_env::Disk;
+use crate::Disk;
 use serde::{Deserialize, Serialize};
 
 /// The file's name in the data directory.
@@ -143,7 +143,7 @@ impl ClusterFile {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_env::disk::MemoryDisk;
+    use crate::disk::MemoryDisk;
 
     use super::*;
 

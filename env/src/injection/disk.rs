@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Disk;
+use crate::disk::{DiskFile, Lock};
 use futures::future::BoxFuture;
-use helixflow_env::Disk;
-use helixflow_env::disk::{DiskFile, Lock};
 
 use super::CurrentFaults;
 
 #[derive(Debug)]
-pub(crate) struct FaultyDisk {
-    pub(crate) inner: Arc<dyn Disk>,
-    pub(crate) faults: CurrentFaults,
+pub struct FaultyDisk {
+    pub inner: Arc<dyn Disk>,
+    pub faults: CurrentFaults,
 }
 
 #[derive(Debug)]

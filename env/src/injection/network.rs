@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::net::{Connection, Listener};
+use crate::{Network, Randomness};
 use futures::future::BoxFuture;
-use helixflow_env::net::{Connection, Listener};
-use helixflow_env::{Network, Randomness};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};

@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_env::net::TcpFrom;
-use helixflow_env::runtime::DedicatedRuntime;
-use helixflow_env::{Env, WallClock};
+use crate::net::TcpFrom;
+use crate::runtime::DedicatedRuntime;
+use crate::{Env, WallClock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-pub(crate) use disk::FaultyDisk;
+pub use disk::FaultyDisk;
 use network::FaultyNetwork;
 
 /// The file with a daemon's faults, beside its configuration.
@@ -29,33 +29,33 @@ const POLL: Duration = Duration::from_millis(25);
 
 /// The faults of one process.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct InjectedFaults {
+pub struct InjectedFaults {
     /// By the address that the process connects to: the faults of what it sends, and of what it receives.
-    pub(crate) links: BTreeMap<String, [LinkFaults; 2]>,
-    pub(crate) is_disk_full: bool,
-    pub(crate) is_read_only: bool,
-    pub(crate) sync_delay_ms: u32,
-    pub(crate) clock_offset_s: i32,
+    pub links: BTreeMap<String, [LinkFaults; 2]>,
+    pub is_disk_full: bool,
+    pub is_read_only: bool,
+    pub sync_delay_ms: u32,
+    pub clock_offset_s: i32,
 }
 
 /// What happens to the bytes on their way from one process to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct LinkFaults {
+pub struct LinkFaults {
     /// They arrive once this has ended, as TCP sends them again.
-    pub(crate) is_cut: bool,
-    pub(crate) delay_ms: u32,
-    pub(crate) jitter_ms: u32,
-    pub(crate) loss_percent: u32,
-    pub(crate) corrupt_percent: u32,
+    pub is_cut: bool,
+    pub delay_ms: u32,
+    pub jitter_ms: u32,
+    pub loss_percent: u32,
+    pub corrupt_percent: u32,
     /// The rate of each connection; 0 for no limit.
-    pub(crate) kbit: u32,
+    pub kbit: u32,
 }
 
 /// The latest faults.
-pub(crate) type CurrentFaults = watch::Receiver<InjectedFaults>;
+pub type CurrentFaults = watch::Receiver<InjectedFaults>;
 
 /// Returns an environment that has these faults.
-pub(crate) fn inject(env: Env, faults: CurrentFaults) -> Env {
+pub fn inject(env: Env, faults: CurrentFaults) -> Env {
     let Env { wall_clock, random, network, disk } = env;
     Env {
         wall_clock: Arc::new(ShiftedClock { inner: wall_clock, faults: faults.clone() }),
@@ -70,7 +70,7 @@ pub(crate) fn inject(env: Env, faults: CurrentFaults) -> Env {
 }
 
 /// The loopback address from which the process with this id connects.
-pub(crate) fn source_address(id: &str) -> Ipv4Addr {
+pub fn source_address(id: &str) -> Ipv4Addr {
     let (role, number) = id.rsplit_once('-').unwrap_or_default();
     Ipv4Addr::new(127, 0, if role == "node" { 2 } else { 1 }, number.parse().unwrap_or(1))
 }
