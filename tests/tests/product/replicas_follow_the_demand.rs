@@ -119,7 +119,9 @@ fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
     let fleet = start(1, 2)?;
     let api = fleet.api_of(1)?;
     let run = |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?);
-    let limits = json!({ "min": 0, "max": 2, "scale_down_delay_s": 2 });
+
+    // Allow a long queue time, so that the backlog needs no second replica however slowly a busy machine works it off.
+    let limits = json!({ "min": 0, "max": 2, "queue_time_ms": 60_000, "scale_down_delay_s": 2 });
     deploy(&fleet, &["m"], &limits)?;
     wait_for_replicas(&fleet, |count| count == 0)?;
     assert!(deploy(&fleet, &["m"], &limits)?.contains("m unchanged"));

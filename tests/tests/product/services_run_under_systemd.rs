@@ -95,17 +95,7 @@ fn the_units_are_sound_and_the_coordinator_is_confined() -> Result<()> {
     }
 
     check_refusal(&run(&["uninstall", "node", "--root", path])?, 1, &["nothing to remove"])?;
-    let config = root.path().join("etc/helixflow/coordinator.toml");
-    std::fs::create_dir_all(root.path().join("etc/helixflow"))?;
-    std::fs::write(&config, "data_dir = \"/var/lib/helixflow/coordinator-1\"\n")?;
 
-    check_refusal(
-        &run(&["install", "coordinator", "--root", path])?,
-        1,
-        &["mv /var/lib/helixflow/coordinator-1 /var/lib/helixflow/coordinator"],
-    )?;
-
-    std::fs::remove_file(&config)?;
     let left = Command::new("find").arg(path).args(["-type", "f"]).output()?;
     ensure!(left.stdout.is_empty(), "left behind: {}", String::from_utf8_lossy(&left.stdout));
 

@@ -1,6 +1,7 @@
 //! `helixflow install` and `helixflow uninstall`: manage the binary and the systemd units on this machine, and upgrade the services that run.
 
 mod gate;
+mod probes;
 mod upgrade;
 
 use std::path::{Path, PathBuf};
