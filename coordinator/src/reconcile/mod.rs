@@ -393,6 +393,8 @@ impl<L: ReplicatedLog> Round<'_, L> {
                 tracing::info!(%reason, index, "proposal was refused");
             }
             Ok(_) => {}
+            // Stay quiet, since every round gets this during an upgrade, and until the members of a new cluster have registered.
+            Err(error @ ProposeError::LevelTooLow { .. }) => tracing::debug!(%error, "proposal has to wait"),
             Err(error) => tracing::warn!(%error, "proposal failed"),
         }
     }
