@@ -18,7 +18,7 @@ use crate::reconcile::{LastPlan, MAX_DEMAND_REPORTS, Reconciler};
 use crate::threads::Threads;
 use crate::{digests, telemetry};
 
-/// What this coordinator knows of the nodes, and of the plans for them.
+/// The nodes' reports and the placement plans, as this coordinator knows them.
 pub(super) struct Fleet {
     pub(super) telemetry: Telemetry,
     /// The heartbeats of this region's coordinators.

@@ -51,7 +51,7 @@ pub(crate) struct Tasks {
     pub(crate) recorder: Recorder,
     pub(crate) receivers: Arc<Receivers>,
     pub(crate) health: HealthMonitor,
-    /// What writes the records. It outlasts the other tasks, whose last requests it records.
+    /// The tasks that write the records. They outlast the other tasks, whose last requests they record.
     pub(crate) recording: JoinSet<()>,
 }
 

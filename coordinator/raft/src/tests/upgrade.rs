@@ -1,4 +1,4 @@
-//! What coordinators of two releases send each other during a rolling upgrade.
+//! Tests of the Raft messages that coordinators of two releases exchange during a rolling upgrade.
 
 use helixflow_model::{CoordinatorId, FeatureLevel, RequestId};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, FEATURE_LEVEL};
