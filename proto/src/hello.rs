@@ -29,7 +29,7 @@ const PROTOCOL: (&str, &str) = ("helixflow-protocol", "1-1");
 pub struct Hello {
     /// The cluster to which it belongs.
     pub cluster: ClusterId,
-    /// Its release.
+    /// The release that the process runs.
     pub release: String,
 }
 

@@ -28,7 +28,7 @@ pub fn check_labels(labels: &NodeLabels) -> Result<(), String> {
     }
 }
 
-/// What a node registers when it joins. Until it has, the state has the default, without GPUs.
+/// The hardware and software that a node registers when it joins. Until then, the state has the default, without GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInventory {
     /// The machine's host name.

@@ -361,7 +361,7 @@ pub struct NodeReport {
     /// Its process.
     #[serde(default)]
     pub process: ProcessReport,
-    /// Its cached weights and sleeping engines.
+    /// The node's cached weights and sleeping engines.
     #[serde(default)]
     pub standby: Option<StandbyReport>,
     /// The power of its GPUs.
