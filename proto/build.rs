@@ -33,7 +33,7 @@ const FILES: [&str; 24] = [
 ];
 
 /// Messages that become JSON in their own form.
-const SERIALIZED: [&str; 13] = [
+const SERIALIZED: [&str; 17] = [
     "EccErrors",
     "RowRemapping",
     "PcieLink",
@@ -47,6 +47,10 @@ const SERIALIZED: [&str; 13] = [
     "LogBatch",
     "ClusterEvent",
     "BatchProgress",
+    "ReplicaStatus",
+    "ReplicaCondition",
+    "ServingVersion",
+    "Wait",
 ];
 
 #[expect(clippy::disallowed_methods, reason = "a build script writes files; no simulation runs it")]

@@ -132,6 +132,11 @@ pub trait RunningShard: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the node has lately lacked the file descriptors to call the shard's engine.
+    fn is_out_of_files(&self) -> bool {
+        false
+    }
+
     /// Returns the context that the shard's attached engine holds.
     fn measured_context(&self) -> Option<u32> {
         None

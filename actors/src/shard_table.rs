@@ -115,6 +115,7 @@ impl<R: RunningShard> ShardSlot<R> {
             changed_settings: running.map(RunningShard::changed_settings).unwrap_or_default(),
             engine_version: running.and_then(RunningShard::engine_version),
             context: running.and_then(RunningShard::measured_context),
+            is_out_of_files: running.is_some_and(RunningShard::is_out_of_files),
             lacks_disk_tier: running.is_some_and(RunningShard::lacks_disk_tier),
             decode: running.and_then(RunningShard::decode_sample),
             reasoning_efforts: running.and_then(RunningShard::reasoning_efforts),

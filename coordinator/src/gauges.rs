@@ -8,12 +8,12 @@ mod help;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_model::{NodeId, Region, RegionStatus, SchedulingState};
-use helixflow_policy::placement::{Shortfall, ShortfallReason, plan};
+use helixflow_model::{NodeId, Region, RegionStatus};
+use helixflow_policy::health::ReplicaStatuses;
+use helixflow_policy::placement::{Shortfall, ShortfallReason};
 use helixflow_policy::problems::{ClusterProblem, ProblemSeverity};
 use helixflow_policy::quotas::QuotaKind;
-use helixflow_policy::routing::RoutingTable;
-use helixflow_policy::state::{BatchRecord, ClusterState, ModelKey, Node, ReplicaPool};
+use helixflow_policy::state::{BatchRecord, ClusterState, ModelKey, ReplicaPool};
 use metrics::{counter, gauge};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -53,8 +53,10 @@ impl Gauges {
         set_regions(state);
         set_batches(state);
 
-        let shortfalls = self.planned.borrow().as_ref().map(|last| last.shortfalls.clone());
-        set_problems(&self.problems.list(state, Ok(shortfalls.unwrap_or_default())));
+        let shortfalls = self.planned.borrow().as_ref().map(|last| last.obstacles.shortfalls.clone());
+        let shortfalls = shortfalls.unwrap_or_default();
+        shortfalls.iter().for_each(set_shortfall);
+        set_problems(&self.problems.list(state, Ok(shortfalls)));
 
         let reports = Arc::clone(&self.reports.borrow());
         gauge!("helixflow_duplicate_nodes").set(reports.duplicates(Instant::now()).count() as f64);
@@ -65,8 +67,10 @@ impl Gauges {
             _ => "live",
         });
 
+        let timed = reports.timed(Instant::now());
+        set_models(state, &ReplicaStatuses::derive(state, reports.observations(&timed, self.problems.lease)));
+
         self.routing.with_table(|table, in_flight| {
-            set_models(state, table);
             for id in state.pools().map(|pool| &pool.key.id) {
                 let requests: u32 = table.ready(id).map(|ready| in_flight(ready.rank).requests).sum();
                 gauge!("helixflow_gateway_active_requests", "model" => id.to_string()).set(requests);
@@ -74,12 +78,6 @@ impl Gauges {
                     .set(self.wake_queue.held(id) as f64);
             }
         });
-
-        // The last plan has its shortfalls only as sentences, so the rare plan that has any is made again.
-        let short = self.planned.borrow().as_ref().filter(|last| !last.shortfalls.is_empty()).cloned();
-        if let Some(last) = short {
-            plan(state, &last.inputs).shortfalls.iter().for_each(set_shortfall);
-        }
     }
 }
 
@@ -173,7 +171,8 @@ fn set_nodes(state: &ClusterState, by_reports: impl Fn(NodeId) -> &'static str) 
     let mut counts: BTreeMap<&Region, BTreeMap<&str, u32>> = BTreeMap::new();
     for (id, node) in state.nodes() {
         let health = match state.is_lost(node) {
-            true if is_drained(state, *id, node) => "retired",
+            // The state keeps every node that ever joined. Only a drain tells that nobody waits for one.
+            true if state.is_drained(*id) => "retired",
             true => "lost",
             false => by_reports(*id),
         };
@@ -199,20 +198,14 @@ fn set_nodes(state: &ClusterState, by_reports: impl Fn(NodeId) -> &'static str) 
     }
 }
 
-/// The state keeps every node that ever joined. Only a drain tells that nobody waits for one.
-fn is_drained(state: &ClusterState, id: NodeId, node: &Node) -> bool {
-    state.set_by_operator(id) == SchedulingState::Draining
-        || state.region(&node.region).status == RegionStatus::Evacuating
-}
+fn set_models(state: &ClusterState, statuses: &ReplicaStatuses<'_>) {
+    let ready = statuses.ready_counts();
 
-fn set_models(state: &ClusterState, table: &RoutingTable) {
-    let ready: BTreeMap<_, _> =
-        table.served().map(|served| ((served.model, served.version), served.ready)).collect();
     for ReplicaPool { key: ModelKey { id, version }, spec, .. } in state.pools() {
         let labels = [("model", id.to_string()), ("version", version.clone())];
         let ready = ready.get(&(id, version.as_str())).copied().unwrap_or(0);
         gauge!("helixflow_model_desired_replicas", &labels).set(spec.replicas);
-        gauge!("helixflow_model_ready_replicas", &labels).set(ready as f64);
+        gauge!("helixflow_model_ready_replicas", &labels).set(ready);
 
         if let Some(limits) = state.autoscaling(id) {
             gauge!("helixflow_model_min_replicas", "model" => id.to_string()).set(limits.min);
@@ -258,7 +251,7 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
 mod tests {
     use std::collections::BTreeSet;
 
-    use helixflow_model::{Bytes, ClusterId, Incarnation};
+    use helixflow_model::{Bytes, ClusterId, Incarnation, SchedulingState};
     use helixflow_policy::state::{Capacity, Command, CommandOutcome, NodeHealth, NodeUuid};
     use metrics_exporter_prometheus::PrometheusBuilder;
 

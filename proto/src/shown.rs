@@ -37,6 +37,8 @@ pub struct ShownStatus {
     pub batches: Vec<ShownBatches>,
     pub violations: Vec<String>,
     pub shortfalls: Vec<String>,
+    /// The rollouts, rollbacks, restarts and drains that do not advance now.
+    pub waits: Vec<v1::Wait>,
     /// One sentence for each problem except `BackupsOnOneMachine`.
     pub warnings: Vec<String>,
     /// The most severe first.
@@ -150,6 +152,8 @@ pub struct ShownModel {
     /// Whether the context may turn out shorter, because no replica has run yet.
     pub context_is_estimate: bool,
     pub replicas_wanted: u32,
+    /// The replicas that answer requests; null if the coordinator runs an earlier release.
+    pub ready_replicas: Option<u32>,
     /// The percentage of the requests without a version that it gets; null if the coordinator does not report it.
     pub traffic_percent: Option<u32>,
     /// The regions where it may run; everywhere if empty.
@@ -176,6 +180,33 @@ pub struct PlacedReplica {
     pub reason: String,
     /// Whether the replica is out of the routing, because it has failed its checks.
     pub withdrawn: bool,
+    /// Its phase and its conditions; null if the coordinator runs an earlier release.
+    pub status: Option<v1::ReplicaStatus>,
+}
+
+impl PlacedReplica {
+    /// Whether the coordinator says that the replica answers requests.
+    pub fn is_ready(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.is_ready)
+    }
+}
+
+impl v1::ReplicaStatus {
+    /// Whether a node has given up on the replica's engine.
+    pub fn has_failed(&self) -> bool {
+        self.phase == "failed"
+    }
+
+    /// Whether the replica's engines run, or did so when its nodes were last heard.
+    pub fn has_started(&self) -> bool {
+        matches!(self.phase.as_str(), "running" | "unknown")
+    }
+
+    /// Describes the first condition that keeps requests from the replica, as the rest of a sentence about it.
+    pub fn obstacle(&self) -> Option<&str> {
+        let condition = self.conditions.iter().find(|condition| condition.blocks_requests)?;
+        Some(&condition.message)
+    }
 }
 
 impl ShownReplica {
@@ -232,6 +263,7 @@ impl From<v1::StatusResponse> for ShownStatus {
             batches: wire.batches.into_iter().map(Into::into).collect(),
             violations: wire.violations,
             shortfalls: wire.shortfalls,
+            waits: wire.waits,
             warnings: wire.warnings,
             problems: wire.problems.map(|list| list.problems.into_iter().map(Into::into).collect()),
         }
@@ -338,6 +370,7 @@ impl From<v1::ModelStatus> for ShownModel {
                 nodes,
                 reason: replica.reason,
                 withdrawn: replica.withdrawn,
+                status: replica.status,
             }
         };
 
@@ -348,6 +381,7 @@ impl From<v1::ModelStatus> for ShownModel {
             context: wire.measured_context.unwrap_or(spec.context),
             context_is_estimate: wire.context_is_estimate,
             replicas_wanted: spec.replicas,
+            ready_replicas: wire.ready_replicas,
             traffic_percent: wire.traffic_percent,
             regions: wire.regions,
             replicas: wire.replicas.into_iter().map(placed).collect(),

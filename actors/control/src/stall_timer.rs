@@ -15,7 +15,7 @@ pub enum EngineSign {
     Working,
     /// A probe has failed, or has no answer yet.
     Failing,
-    /// It cannot show that it works, because a member of its group is out of contact.
+    /// It cannot show that it works, because a member of its group is out of contact, or because its node cannot call it.
     Unknown,
 }
 

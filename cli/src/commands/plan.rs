@@ -112,6 +112,7 @@ mod tests {
         let obstacles =
             (1..=10).map(|node| obstacle(node, "is hot")).chain([obstacle(11, "does not report")]);
         let blocked = BlockedModel {
+            model: "m".to_owned(),
             is_temporary: false,
             summary: "m version 1 lacks a replica: …".to_owned(),
             obstacles: obstacles.collect(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{
-    Fence, PlacedReplica, RegionState, RegionStatus, ReplicaPhase, SetRegionStatusRequest, StatusResponse,
+    Fence, PlacedReplica, RegionState, RegionStatus, SetRegionStatusRequest, StatusResponse,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -15,6 +15,7 @@ use crate::commands::node::wait_until_empty;
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::interrupt::Interrupt;
+use crate::context::replicas::count_ready;
 use crate::output::exit_code::INTERRUPTED;
 use crate::output::terminal;
 use crate::output::terminal::table;
@@ -298,7 +299,7 @@ async fn wait_for_takeover(
         let shortfalls: Vec<String> =
             status.shortfalls.iter().filter(|why| !before.shortfalls.contains(why)).cloned().collect();
         let has_left = replicas_in(&status, region) == 0;
-        if (has_left && are_ready(&status, before)) || !shortfalls.is_empty() {
+        if (has_left && are_ready(&status, before)?) || !shortfalls.is_empty() {
             return Ok(Drill { replicas, took: began.elapsed(), shortfalls });
         }
 
@@ -310,18 +311,13 @@ async fn wait_for_takeover(
     }
 }
 
-/// Whether every replica that was placed since is ready on all its nodes.
-fn are_ready(status: &StatusResponse, before: &StatusResponse) -> bool {
-    let is_ready = |node: u64, fence: Option<Fence>| {
-        let node = status.nodes.iter().find(|node_status| node_status.node == node);
-        let mut replicas = node.into_iter().flat_map(|node| &node.replicas);
-        replicas.any(|replica| replica.fence == fence && replica.phase() == ReplicaPhase::Ready)
-    };
+/// Whether every replica that was placed since is ready.
+fn are_ready(status: &StatusResponse, before: &StatusResponse) -> anyhow::Result<bool> {
+    let earlier = before.models.iter().flat_map(|model| &model.replicas);
+    let earlier: Vec<Option<Fence>> = earlier.map(|replica| replica.fence).collect();
 
-    let placed = |status: &StatusResponse| -> Vec<PlacedReplica> {
-        status.models.iter().flat_map(|model| model.replicas.clone()).collect()
-    };
-    let old: Vec<Option<Fence>> = placed(before).into_iter().map(|replica| replica.fence).collect();
-    let mut new = placed(status).into_iter().filter(|replica| !old.contains(&replica.fence));
-    new.all(|replica| replica.parts.iter().all(|shard| is_ready(shard.node, replica.fence)))
+    let placed = status.models.iter().flat_map(|model| &model.replicas);
+    let new: Vec<&PlacedReplica> = placed.filter(|replica| !earlier.contains(&replica.fence)).collect();
+
+    Ok(count_ready(new.iter().copied())? == new.len())
 }

@@ -3,6 +3,7 @@
 //! - `endpoint` finds the cluster, and `credentials` authenticates to it.
 //! - `data_dir`, `machine` and `operator` have the files of a local cluster, of a daemon and of an admin.
 //! - `ca` issues bootstrap certificates, and `enrollment` gets one for a standing secret.
+//! - `replicas` reads the statuses of replicas, for the commands that wait.
 //! - `environment` reads environment variables, and `interrupt` receives shutdown signals.
 
 pub(crate) mod admin_recovery;
@@ -17,5 +18,6 @@ pub(crate) mod interrupt;
 pub(crate) mod machine;
 pub(crate) mod node_setup;
 pub(crate) mod operator;
+pub(crate) mod replicas;
 pub(crate) mod reports;
 pub(crate) mod subject;

@@ -3,7 +3,7 @@
 use helixflow_proto::shown::{ShownProblem, ShownStatus};
 use jiff::Timestamp;
 
-/// One problem, or one shortfall that is none.
+/// One problem, or a shortfall or a wait that is none.
 pub(crate) struct Notice {
     /// Whether the notice belongs at the top of a screen.
     pub(crate) is_urgent: bool,
@@ -13,7 +13,7 @@ pub(crate) struct Notice {
     pub(crate) details: Option<String>,
 }
 
-/// Returns the problems, the most severe first, and then the shortfalls that no problem names.
+/// Returns the problems, the most severe first, then the shortfalls that no problem names, and then the work that waits.
 pub(crate) fn notices(status: &ShownStatus) -> Vec<Notice> {
     let problems = status.problems.as_deref().unwrap_or_default();
     let mut notices: Vec<Notice> = problems.iter().map(notice).collect();
@@ -26,6 +26,10 @@ pub(crate) fn notices(status: &ShownStatus) -> Vec<Notice> {
                 details: None,
             });
         }
+    }
+
+    for wait in &status.waits {
+        notices.push(Notice { is_urgent: false, headline: wait.message.clone(), details: None });
     }
 
     notices

@@ -158,7 +158,7 @@ fn observe(state: &ClusterState) -> PlacementInputs {
     for (id, replica) in state.replicas() {
         for shard in &replica.shards {
             let key = (Fence { replica: *id, generation: replica.generation }, shard.node);
-            inputs.ready.insert(key);
+            inputs.ready.insert(key.0);
             inputs
                 .running_on
                 .insert(key, shard.gpus.set.ids(&state.nodes()[&shard.node].inventory).cloned().collect());

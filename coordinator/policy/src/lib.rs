@@ -5,7 +5,7 @@
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
 //! [`capacity`] forecasts how many people fit into the caches; [`attempts`] decides when a request is given up; [`handover`] records handovers;
-//! [`replica_checks`] finds replicas that answer wrongly or slowly; [`problems`] lists what an admin should mend;
+//! [`health`] gives each replica its status; [`replica_checks`] finds replicas that answer wrongly or slowly; [`problems`] lists what an admin should mend;
 //! [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many;
 //! [`change_rate`] limits the changes of members. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
@@ -24,6 +24,7 @@ pub mod deployment_setup;
 pub mod engine_check;
 pub mod failover;
 pub mod handover;
+pub mod health;
 pub mod heat;
 pub mod measurement;
 pub mod model_setup;

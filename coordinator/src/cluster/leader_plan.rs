@@ -11,7 +11,7 @@ use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::NodeId;
 use helixflow_model::{ClusterId, CoordinatorId, ModelId};
 use helixflow_policy::autoscale::DemandReport;
-use helixflow_policy::placement::{BlockedModel, PlacementInputs, explain};
+use helixflow_policy::placement::{BlockedModel, PlacementInputs, PlanObstacles, explain};
 use helixflow_policy::placement::{EngineObstacle, UnfitReason};
 use helixflow_policy::power::supply_limits;
 use helixflow_policy::rollout::forecast;
@@ -76,19 +76,22 @@ impl LeaderPlan {
         Self { raft, reports, last, demand, network: Arc::clone(&env.network), hello: Hello::new(cluster) }
     }
 
-    /// Returns the shortfalls of the leader's last plan, or why they are unknown.
-    pub(super) async fn shortfalls(&self, context: &CallContext) -> Result<Vec<String>, String> {
+    /// Returns what the leader's last plan could not place, or why that is unknown.
+    pub(super) async fn obstacles(&self, context: &CallContext) -> Result<PlanObstacles, String> {
         let deadline = deadline_within(context, LEADER_TIMEOUT);
         match self.leader() {
-            Ok(Leader::This) => self.last(deadline).await.map(|last| last.shortfalls),
+            Ok(Leader::This) => self.last(deadline).await.map(|last| last.obstacles),
             Ok(Leader::Other(id, mut client)) => {
                 let call = client.list_shortfalls(request(ListShortfallsRequest {}, context, deadline));
                 let answer = timeout_at(deadline, call).await;
                 let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-                answer.map(|response| response.into_inner().shortfalls).map_err(|status| {
+                let response = answer.map_err(|status| {
                     let why = status.message();
                     format!("the leader, {id}, could not be asked ({why}): ask again, or ask it directly")
-                })
+                })?;
+
+                serde_json::from_slice(&response.get_ref().obstacles_json)
+                    .map_err(|_| format!("the leader, {id}, runs another release: finish the upgrade"))
             }
             Err(error) => Err(error),
         }
@@ -217,7 +220,10 @@ impl PlacementService for LeaderPlan {
         let deadline = deadline_within(CallContext::of(&request)?, LEADER_TIMEOUT);
         self.check_leads()?;
         let last = self.last(deadline).await.map_err(|error| status(Reason::NoQuorum, error))?;
-        Ok(Response::new(ListShortfallsResponse { shortfalls: last.shortfalls }))
+
+        let obstacles_json = serde_json::to_vec(&last.obstacles)
+            .map_err(|error| status(Reason::Internal, error.to_string()))?;
+        Ok(Response::new(ListShortfallsResponse { obstacles_json }))
     }
 
     async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<PlanResponse>, Status> {
@@ -293,6 +299,7 @@ fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
 
         v1::BlockedModel {
             summary: model.to_string(),
+            model: model.model.id.to_string(),
             obstacles: unfit_nodes.map(to_obstacle).collect(),
             is_temporary: model.reason.is_temporary(),
         }
@@ -305,7 +312,7 @@ fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
     }
 }
 
-/// Describes the rollouts that a change would start.
+/// Describes the rollouts that a change would start or continue.
 fn forecasts(
     before: &ClusterState,
     after: &ClusterState,
@@ -313,8 +320,10 @@ fn forecasts(
     reports: &NodeReports,
 ) -> Vec<String> {
     let changed = after.deployments().iter().filter(|(name, deployment)| {
-        deployment.rollout.is_some()
-            && before.deployment(name).is_some_and(|earlier| earlier.version != deployment.version)
+        let Some(earlier) = before.deployment(name) else { return false };
+        let promotes_canary = earlier.paused_at().is_some() && deployment.paused_at().is_none();
+
+        deployment.rollout.is_some() && (earlier.version != deployment.version || promotes_canary)
     });
 
     let describe = |(name, _): (&ModelId, _)| {

@@ -13,6 +13,7 @@ mod join;
 mod leader_plan;
 mod member;
 mod members;
+mod model_status;
 mod service;
 mod status;
 mod tenants;

@@ -7,6 +7,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use helixflow_gateway::telemetry::{NodeReports, Telemetry};
 use helixflow_model::{ClusterId, CoordinatorId, Epoch, NodeId, Region, TenantId};
+use helixflow_policy::placement::PlanObstacles;
 use helixflow_policy::problems::ProblemKind;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal, SESSION_TTL, Voting};
 use helixflow_proto::context::CallContext;
@@ -132,8 +133,10 @@ impl ClusterService for Service {
         let reading = self.raft.read(consistency, context.clone()).await?;
 
         let is_bootstrapped = reading.state.identity().is_some();
-        let shortfalls = if is_bootstrapped { self.plan.shortfalls(&context).await } else { Ok(Vec::new()) };
-        let problems = self.problems.list(&reading.state, shortfalls.clone());
+        let obstacles =
+            if is_bootstrapped { self.plan.obstacles(&context).await } else { Ok(PlanObstacles::default()) };
+        let problems =
+            self.problems.list(&reading.state, obstacles.clone().map(|obstacles| obstacles.shortfalls));
 
         let reports = Arc::clone(&self.reports.borrow());
         let storage = self.problems.health.as_ref().map(HealthMonitor::storage).unwrap_or_default();
@@ -142,8 +145,10 @@ impl ClusterService for Service {
             raft: &self.raft.status(),
             reading: &reading,
             reports: &reports,
-            shortfalls: shortfalls.unwrap_or_default(),
+            obstacles: &obstacles.unwrap_or_default(),
             problems,
+            history: &self.problems.history(),
+            wall_clock: self.problems.wall_clock(),
             storage: &storage,
             lease: self.problems.lease,
             started: self.problems.started,

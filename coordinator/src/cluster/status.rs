@@ -4,24 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{ClusterId, CoordinatorId, Fence, ModelSpec, NodeId, Region, ReplicaId};
+use helixflow_model::{ClusterId, CoordinatorId, NodeId, Region, UnixMillis};
 use helixflow_policy::check::check;
+use helixflow_policy::health::ReplicaStatuses;
 use helixflow_policy::measurement::Measurements;
-use helixflow_policy::problems::{ClusterProblem, ProblemKind};
+use helixflow_policy::placement::PlanObstacles;
+use helixflow_policy::problems::{ClusterProblem, FleetHistory, ProblemKind};
 use helixflow_policy::state::{
-    BatchBacklog, ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord,
-    Replica, Shard,
+    BatchBacklog, ClusterState, Coordinator, Heat, HeatRecord, Node, NodeHealth, RegionRecord,
 };
-use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{
-    self, Band, CoordinatorStatus, CoordinatorStorage, Duty, ModelStatus, NodeHeat, NodeReport, NodeStatus,
-    PlacedPart, PlacedReplica, ProblemList, RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
+    self, Band, CoordinatorStatus, CoordinatorStorage, Duty, NodeHeat, NodeReport, NodeStatus, ProblemList,
+    RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
 };
 use helixflow_raft::{RaftStatus, ReadResult};
 use tokio::time::Instant;
 
 use super::freshness::{freshness, millis};
 use super::member::to_wire;
+use super::model_status::Models;
 use crate::power;
 use crate::problems::problem_to_wire;
 
@@ -32,9 +33,11 @@ pub(super) struct Sources<'a> {
     pub(super) reading: &'a ReadResult,
     pub(super) reports: &'a NodeReports,
     pub(super) storage: &'a BTreeMap<CoordinatorId, CoordinatorStorage>,
-    /// Of the leader's last plan.
-    pub(super) shortfalls: Vec<String>,
+    /// The replicas that the leader's last plan could not place.
+    pub(super) obstacles: &'a PlanObstacles,
     pub(super) problems: Vec<ClusterProblem>,
+    pub(super) history: &'a FleetHistory,
+    pub(super) wall_clock: UnixMillis,
     /// The time without a report after which a node counts as silent.
     pub(super) lease: Duration,
     /// When this coordinator began to receive reports.
@@ -49,6 +52,18 @@ impl Sources<'_> {
         let state = reading.state.as_ref();
         let coordinators = state.coordinators().iter();
         let usage = power::usage(state, self.reports, self.now);
+
+        let timed = self.reports.timed(self.now);
+        let shards = self.reports.iter().flat_map(|(_, received)| &received.report.replicas);
+        let models = Models {
+            state,
+            statuses: &ReplicaStatuses::derive(state, self.reports.observations(&timed, self.lease)),
+            measurements: &Measurements::new(state, shards),
+            obstacles: self.obstacles,
+            history: self.history,
+            wall_clock: self.wall_clock,
+        };
+
         StatusResponse {
             cluster: self.cluster.to_string(),
             coordinator: raft.id.0,
@@ -60,16 +75,11 @@ impl Sources<'_> {
                 .map(|(id, record)| coordinator(raft, *id, record, self.storage.get(id).copied()))
                 .collect(),
             nodes: state.nodes().iter().map(|(id, node)| self.node(*id, node)).collect(),
-            models: models(
-                state,
-                &Measurements::new(
-                    state,
-                    self.reports.iter().flat_map(|(_, received)| &received.report.replicas),
-                ),
-            ),
+            models: models.all(),
             violations: check(state).into_iter().map(|violation| violation.0).collect(),
             freshness: Some(freshness(reading)),
-            shortfalls: self.shortfalls,
+            shortfalls: self.obstacles.shortfalls.iter().map(ToString::to_string).collect(),
+            waits: models.waits(),
             warnings: warnings(&self.problems),
             problems: Some(ProblemList {
                 problems: self.problems.into_iter().map(problem_to_wire).collect(),
@@ -176,60 +186,12 @@ fn regions(state: &ClusterState) -> Vec<RegionState> {
     names.into_iter().map(region).collect()
 }
 
-/// Returns the models by name; the newest version of each is the last.
-fn models(state: &ClusterState, measurements: &Measurements<'_>) -> Vec<ModelStatus> {
-    let replicas = |key: &ModelKey| {
-        let is_of_model = |(_, replica): &(&ReplicaId, &Replica)| replica.model == *key;
-        state
-            .replicas()
-            .iter()
-            .filter(is_of_model)
-            .map(|(id, replica)| placed_replica(state, *id, replica))
-            .collect()
-    };
-
-    let mut models: Vec<_> = state.pools().map(|pool| (pool.key, pool.spec)).collect();
-    models.sort_by_key(|(key, _)| (&key.id, state.added(key)));
-
-    let status = |(key, spec): (&ModelKey, &ModelSpec)| {
-        let (model, details) = model_to_wire(spec.clone());
-        ModelStatus {
-            model: Some(model),
-            details,
-            replicas: replicas(key),
-            measured_context: measurements.of(key).map(|measurement| measurement.context),
-            context_is_estimate: measurements.is_estimate(key),
-            regions: state.version_settings(key).regions.iter().map(ToString::to_string).collect(),
-            max_staleness_s: state.version_settings(key).max_staleness_s,
-            traffic_percent: Some(state.version_settings(key).traffic.0.into()),
-        }
-    };
-    models.into_iter().map(status).collect()
-}
-
-fn placed_replica(state: &ClusterState, id: ReplicaId, replica: &Replica) -> PlacedReplica {
-    let part = |shard: &Shard| PlacedPart {
-        node: shard.node.0,
-        first_layer: shard.layers.first,
-        end_layer: shard.layers.end,
-    };
-
-    let fence = Fence { replica: id, generation: replica.generation };
-
-    PlacedReplica {
-        fence: Some(fence.into()),
-        parts: replica.shards.iter().map(part).collect(),
-        reason: replica.reason.to_string(),
-        withdrawn: state.is_withdrawn(fence),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
     use helixflow_gateway::telemetry::fixtures::{replica, report, reports_of};
-    use helixflow_model::{Bytes, Incarnation, ModelId, Region, ShardPhase};
+    use helixflow_model::{Bytes, Incarnation, ModelId, ModelSpec, Region, ShardPhase};
     use helixflow_policy::state::{Capacity, Command, NodeUuid};
     use helixflow_raft::{Consistency, RaftRole};
 
@@ -278,8 +240,10 @@ mod tests {
                 ..report(1, 1)
             }),
             storage: &BTreeMap::new(),
-            shortfalls: Vec::new(),
+            obstacles: &PlanObstacles::default(),
             problems: Vec::new(),
+            history: &FleetHistory::default(),
+            wall_clock: UnixMillis(0),
             lease: LEASE,
             started: Instant::now(),
             now: Instant::now() + silence,
@@ -305,9 +269,15 @@ mod tests {
             state.apply(index, Command::AddVersion { spec, settings: Some(Box::default()) });
         }
 
-        let versions = models(&state, &Measurements::new(&state, []))
-            .into_iter()
-            .filter_map(|status| Some(status.model?.version));
+        let models = Models {
+            state: &state,
+            statuses: &ReplicaStatuses::default(),
+            measurements: &Measurements::new(&state, []),
+            obstacles: &PlanObstacles::default(),
+            history: &FleetHistory::default(),
+            wall_clock: UnixMillis(0),
+        };
+        let versions = models.all().into_iter().filter_map(|status| Some(status.model?.version));
         assert_eq!(versions.collect::<Vec<_>>(), ["b", "c", "a"]);
     }
 }

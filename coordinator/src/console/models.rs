@@ -65,6 +65,7 @@ struct RestartForm {
     replicas: Vec<u64>,
     clear_cache: bool,
     max_unavailable: Option<u32>,
+    cancel: bool,
 }
 
 impl ModelForm {
@@ -156,7 +157,10 @@ pub(super) async fn list(call: Call) -> Answer {
     let row = |status: DeploymentStatus| {
         let rollout = status.rollout().as_str_name().trim_start_matches("ROLLOUT_PHASE_").to_lowercase();
         let deployment = status.deployment.unwrap_or_default();
+        let canary_percent = deployment.rollout.and_then(|strategy| strategy.canary_percent);
+
         json!({
+            "serving_versions": status.serving_versions, "canary_percent": canary_percent.filter(|_| status.rollout != 0),
             "name": deployment.name, "model": deployment.model, "base": deployment.base, "engine": deployment.engine,
             "replicas": deployment.replicas.unwrap_or(1), "is_autoscaled": deployment.autoscaling.is_some(),
             "ready_replicas": status.ready_replicas, "version": status.version, "previous_version": status.previous_version,
@@ -203,16 +207,35 @@ pub(super) async fn scale(call: Call) -> Answer {
 }
 
 pub(super) async fn roll_back(call: Call) -> Answer {
-    let Named { name } = call.visit.parameters()?;
-    let request = call.request(RollBackDeploymentRequest { name });
-    DeploymentServiceClient::new(call.services).roll_back_deployment(request).await?;
-    answer(json!({}))
+    #[derive(Deserialize)]
+    struct RollbackForm {
+        name: String,
+        #[serde(default)]
+        allow_downtime: bool,
+    }
+
+    let RollbackForm { name, allow_downtime } = call.visit.parameters()?;
+    let request = call.request(RollBackDeploymentRequest { name: name.clone() });
+    let started = DeploymentServiceClient::new(call.services.clone()).roll_back_deployment(request).await?;
+    if !allow_downtime {
+        return answer(json!({}));
+    }
+
+    // The permission is a part of the rollout, so it can only follow its start.
+    call.edit(EditDeploymentRequest {
+        kind: EditKind::Change.into(),
+        name,
+        allow_downtime,
+        expected_version: started.into_inner().version,
+        ..Default::default()
+    })
+    .await
 }
 
 pub(super) async fn restart(call: Call) -> Answer {
-    let RestartForm { name: model, replicas, clear_cache, max_unavailable } = call.visit.parameters()?;
-    let request =
-        call.request(RestartModelRequest { model, replicas, clear_cache, max_unavailable, cancel: false });
+    let RestartForm { name: model, replicas, clear_cache, max_unavailable, cancel } =
+        call.visit.parameters()?;
+    let request = call.request(RestartModelRequest { model, replicas, clear_cache, max_unavailable, cancel });
 
     let ordered = OperationsServiceClient::new(call.services).restart_model(request).await?.into_inner();
     answer(json!({ "replicas": ordered.replicas.len() }))

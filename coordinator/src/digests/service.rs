@@ -207,6 +207,7 @@ mod tests {
             awaits_member: true,
             changed_settings: vec!["command".to_owned()],
             lacks_disk_tier: true,
+            is_out_of_files: true,
             context: Some(1 << 20),
             engine_version: Some("0.36.0".to_owned()),
             decode: Some(helixflow_model::DecodeSample {

@@ -21,7 +21,7 @@ pub(crate) const HELP: HelpTexts = &[
     ),
     ("helixflow_model_min_replicas", "The minimum of replicas of a model with autoscaling."),
     ("helixflow_model_desired_replicas", "Replicas that a version of a model should have."),
-    ("helixflow_model_ready_replicas", "Replicas to which this gateway can send requests."),
+    ("helixflow_model_ready_replicas", "Replicas that answer requests, as far as this coordinator knows."),
     ("helixflow_model_shortfall_replicas", "Replicas that the leader cannot place, by the reason."),
     ("gen_ai_server_time_to_first_token", "Seconds from a request's arrival to its first token."),
     ("gen_ai_server_time_per_output_token", "Mean seconds between the tokens of a request."),

@@ -63,7 +63,7 @@ impl LogKeeper {
     async fn observe(&self, observations: &watch::Sender<()>) {
         let interval = OBSERVATION_INTERVAL.min(self.receivers.config.delay() / 2);
         loop {
-            let shortfalls = self.planned.borrow().as_ref().map(|plan| plan.shortfalls.clone());
+            let shortfalls = self.planned.borrow().as_ref().map(|plan| plan.obstacles.shortfalls.clone());
             self.problems.observe(shortfalls.unwrap_or_default());
             observations.send_replace(());
 

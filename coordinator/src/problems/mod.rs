@@ -12,10 +12,10 @@ use helixflow_env::WallClock;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::UnixMillis;
 use helixflow_policy::failover::Advice;
+use helixflow_policy::placement::Shortfall;
 use helixflow_policy::problems::{
-    ClusterProblem, DuplicateClaim, GroupContact, LogUpdate, ProblemInputs, ProblemMonitor,
+    ClusterProblem, DuplicateClaim, FleetHistory, GroupContact, LogUpdate, ProblemInputs, ProblemMonitor,
 };
-use helixflow_policy::routing::TimedReport;
 use helixflow_policy::state::{ClusterState, ProblemLog};
 use helixflow_raft::Handle;
 use parking_lot::Mutex;
@@ -63,14 +63,14 @@ impl Problems {
     pub(crate) fn list(
         &self,
         state: &ClusterState,
-        shortfalls: Result<Vec<String>, String>,
+        shortfalls: Result<Vec<Shortfall>, String>,
     ) -> Vec<ClusterProblem> {
         let inputs = self.inputs(state, shortfalls);
         self.monitor.lock().problems(&inputs)
     }
 
     /// Adds the present problems to the history. Only a leader has shortfalls to give.
-    pub(crate) fn observe(&self, shortfalls: Vec<String>) {
+    pub(crate) fn observe(&self, shortfalls: Vec<Shortfall>) {
         let state = self.state();
         let inputs = self.inputs(&state, Ok(shortfalls));
         self.monitor.lock().observe(&inputs);
@@ -81,6 +81,15 @@ impl Problems {
         self.monitor.lock().update_log(log, update, self.state().problem_log());
     }
 
+    /// Returns the earlier observations of the models and their replicas.
+    pub(crate) fn history(&self) -> FleetHistory {
+        self.monitor.lock().history().clone()
+    }
+
+    pub(crate) fn wall_clock(&self) -> UnixMillis {
+        UnixMillis(u64::try_from(self.clock.now_unix_ms()).unwrap_or_default())
+    }
+
     pub(crate) fn state(&self) -> Arc<ClusterState> {
         Arc::clone(&self.raft.state().borrow())
     }
@@ -88,16 +97,11 @@ impl Problems {
     fn inputs<'a>(
         &self,
         state: &'a ClusterState,
-        shortfalls: Result<Vec<String>, String>,
+        shortfalls: Result<Vec<Shortfall>, String>,
     ) -> ProblemInputs<'a> {
         let now = Instant::now();
         let raft = self.raft.status();
         let reports = Arc::clone(&self.reports.borrow());
-
-        let timed_reports = reports.iter().map(|(node, received)| {
-            let age = now.saturating_duration_since(received.at);
-            (node, TimedReport { report: Arc::clone(&received.report), age })
-        });
 
         let duplicates = reports.duplicates(now).map(|duplicate| DuplicateClaim {
             node: duplicate.node,
@@ -111,7 +115,7 @@ impl Problems {
         ProblemInputs {
             state,
             now: now.saturating_duration_since(self.started),
-            wall_clock: UnixMillis(u64::try_from(self.clock.now_unix_ms()).unwrap_or_default()),
+            wall_clock: self.wall_clock(),
             lease: self.lease,
             group: GroupContact {
                 id: raft.id,
@@ -127,7 +131,7 @@ impl Problems {
                 .flat_map(HealthMonitor::all)
                 .map(wire::health_from_wire)
                 .collect(),
-            reports: timed_reports.collect(),
+            reports: reports.timed(now),
             unreachable: reports.unreachable().clone(),
             duplicates: duplicates.collect(),
             power: power::usage(state, &reports, now),

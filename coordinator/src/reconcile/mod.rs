@@ -22,9 +22,9 @@ use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::failover::{
     HealthScope, Leases, MAX_ROUND_INTERVAL, are_many_silent, doubtful, is_isolated, judge, judge_regions,
 };
-use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
+use helixflow_policy::placement::{PlacementInputs, PlacementPlan, PlanObstacles, plan};
 use helixflow_policy::power::supply_limits;
-use helixflow_policy::state::{ClusterState, Command, CommandOutcome, StreamSecret};
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, Finding, StreamSecret};
 use helixflow_proto::context::CallContext;
 use helixflow_raft::{
     AppliedWrite, GroupStatus, Handle, MembershipChange, MembershipChangeError, ProposeError, RaftRole,
@@ -116,8 +116,8 @@ impl ReplicatedLog for Handle {
 pub(crate) struct LastPlan {
     /// What it was based on, beside the replicated state.
     pub(crate) inputs: PlacementInputs,
-    /// What it could not place, one sentence each.
-    pub(crate) shortfalls: Vec<String>,
+    /// The replicas that it could not place.
+    pub(crate) obstacles: PlanObstacles,
     /// The replicas and the demand of each deployment with autoscaling, one sentence each.
     pub(crate) autoscaling: Vec<String>,
     /// Why such deployments cannot start.
@@ -365,10 +365,10 @@ impl<L: ReplicatedLog> Round<'_, L> {
         let live = self.reports.iter().filter(|(node, _)| inputs.live.contains(node));
         steps.extend(leadership.handovers.steps(live.map(|(_, received)| received.report.as_ref())));
 
-        let shortfalls = plan.shortfalls.iter().map(ToString::to_string).collect();
+        let obstacles = plan.obstacles();
         let autoscaling = scaling.describe(self.state);
         let start_errors = scaling.errors();
-        last_plan.send_replace(Some(LastPlan { inputs, shortfalls, autoscaling, start_errors }));
+        last_plan.send_replace(Some(LastPlan { inputs, obstacles, autoscaling, start_errors }));
 
         if let Some(command) = plan.into_command() {
             self.propose(command).await;
@@ -414,8 +414,11 @@ fn log_step(command: &Command) {
         Command::Autoscale { name, step, .. } if !step.reason.is_empty() => {
             tracing::info!(model = %name, replicas = step.replicas, reason = step.reason, "model is scaled");
         }
-        Command::RecordFinding { name, finding, .. } => {
-            tracing::warn!(model = %name, ?finding, "new version is worse than the old one");
+        Command::RecordFinding { name, finding: Finding::Regression(reason), .. } => {
+            tracing::warn!(model = %name, reason, "new version is worse than the old one");
+        }
+        Command::RecordFinding { name, finding: Finding::Crash { description, .. }, .. } => {
+            tracing::warn!(model = %name, description, "an engine of the new version has crashed");
         }
         Command::RollBack { name, reason, .. } => {
             tracing::warn!(model = %name, reason, "rollout is rolled back");

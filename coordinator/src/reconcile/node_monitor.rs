@@ -1,7 +1,7 @@
 //! Node monitor: this coordinator's observations of the nodes since it began to detect failures or to plan. Soft state that
 //! starts empty in each such period.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
@@ -10,6 +10,7 @@ use helixflow_model::{
     ShardReport,
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
+use helixflow_policy::health::ReplicaStatuses;
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
 use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs, PlacementPlan};
 use helixflow_policy::placement::{VerdictWait, engine_obstacles};
@@ -156,7 +157,6 @@ impl NodeMonitor {
             unsteady: self.losses.unsteady(now.saturating_duration_since(self.started)),
             failures: self.failures.recent(now.saturating_duration_since(self.started)),
             backing_off: self.failures.backing_off(now.saturating_duration_since(self.started)),
-            ready: ready_shards(reports),
             awaiting_generation: shards().filter_map(ShardReport::restart_request).collect(),
             decode_only: shards()
                 .filter(|shard| shard.role == Some(ReplicaRole::DecodeOnly))
@@ -181,7 +181,9 @@ impl NodeMonitor {
         };
 
         self.verdict_wait.hold(state, &mut inputs, now.saturating_duration_since(self.started));
-        inputs.without_withdrawn(state)
+
+        let timed = reports.timed(now);
+        inputs.with_statuses(&ReplicaStatuses::derive(state, reports.observations(&timed, self.lease)))
     }
 }
 
@@ -199,15 +201,6 @@ fn running_on(report: &NodeReport) -> impl Iterator<Item = ((Fence, NodeId), Vec
     let ready =
         report.replicas.iter().filter(|shard| shard.phase == ShardPhase::Ready && !shard.gpus.is_empty());
     ready.map(|shard| ((shard.fence, report.node), shard.gpus.clone()))
-}
-
-/// Returns the shards that their nodes report as ready.
-fn ready_shards(reports: &NodeReports) -> BTreeSet<(Fence, NodeId)> {
-    let of_node = |report: &NodeReport| {
-        let ready = report.replicas.iter().filter(|shard| shard.phase == ShardPhase::Ready);
-        ready.map(|shard| (shard.fence, report.node)).collect::<Vec<_>>()
-    };
-    reports.iter().flat_map(|(_, received)| of_node(&received.report)).collect()
 }
 
 /// Returns the weights that a node multiplies in a second; `None` if it has not measured that. Only simulated GPUs slow its engine,
@@ -231,31 +224,13 @@ fn shard_gpus(report: &NodeReport) -> Vec<((Fence, NodeId), SchedulingState)> {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_gateway::telemetry::fixtures::{gpu, replica, report, reports_of};
+    use helixflow_gateway::telemetry::fixtures::{gpu, replica, report};
     use helixflow_model::{Band, Generation, GpuId, Permille, ReplicaId};
 
     use super::*;
 
-    /// Returns the report of a node with one ready and one loading shard.
-    fn reports(node: NodeId) -> NodeReports {
-        let loading = ShardReport { fence: fence(2), ..replica(ShardPhase::Loading) };
-        let replicas = vec![replica(ShardPhase::Ready), loading];
-        reports_of(NodeReport { replicas, ..report(node.0, 1) })
-    }
-
     fn fence(id: u64) -> Fence {
         Fence { replica: ReplicaId(id), generation: Generation(1) }
-    }
-
-    #[tokio::test]
-    async fn the_planner_gets_the_ready_shards_even_while_no_gpu_is_drained() {
-        let state = ClusterState::default();
-        let node = NodeId(1);
-        let now = Instant::now();
-        let reports = reports(node);
-        let mut monitor = NodeMonitor::start(Duration::from_secs(10), &state, now);
-        let leases = monitor.update_leases(&state, &reports, now);
-        assert_eq!(monitor.placement_inputs(&state, &reports, &leases, now).ready, [(fence(1), node)].into());
     }
 
     #[test]

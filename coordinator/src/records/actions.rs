@@ -144,9 +144,13 @@ fn apply_deployments(request: &v1::ApplyDeploymentsRequest) -> Action {
         details
     };
     let deployments: Vec<Value> = request.deployments.iter().take(MAX_DEPLOYMENTS).map(describe).collect();
-    Action::new(
-        json!({ "deployments": deployments, "count": request.deployments.len(), "prune": request.prune, "dry_run": request.dry_run }),
-    )
+
+    let mut details = json!({ "deployments": deployments, "count": request.deployments.len(), "prune": request.prune, "dry_run": request.dry_run });
+    if request.skip_quick_checks {
+        details["skip_quick_checks"] = json!(true);
+    }
+
+    Action::new(details)
 }
 
 /// Records the settings that an edit names, without what [`apply_deployments`] leaves out.
@@ -165,6 +169,7 @@ fn edit_deployment(request: &v1::EditDeploymentRequest) -> Action {
         "max_replicas": request.max_replicas,
         "traffic": request.traffic,
         "allow_downtime": request.allow_downtime.then_some(true),
+        "skip_quick_checks": request.skip_quick_checks.then_some(true),
         "resume": request.resume.then_some(true),
         "dry_run": request.dry_run,
     });

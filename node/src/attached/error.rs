@@ -11,9 +11,6 @@ use helixflow_actors::ShardError;
 use helixflow_model::GpuId;
 use serde_json::Value;
 
-/// The advice by which the explanation of an engine's exit says that its context does not fit into its memory.
-pub(super) const CONTEXT_TOO_LONG: &str = "set `context` to at most that, or remove the key";
-
 /// Why an engine did not compute a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EngineError {
@@ -70,6 +67,9 @@ pub(super) enum EngineError {
     /// Another node of the engine's group is silent.
     #[error("a member of the replica does not answer; send the request again")]
     MemberLost,
+    /// The node could not open a connection, which says nothing about the engine.
+    #[error("the node has no free file descriptor for a connection to its engine; send the request again")]
+    OutOfFiles,
     /// The engine has stalled while it had the request.
     #[error("the engine has stalled; send the request again")]
     Stalled,
@@ -101,6 +101,15 @@ impl EngineError {
     }
 }
 
+/// The end of an engine's process.
+#[derive(Clone, Debug)]
+pub(super) struct EngineExit {
+    /// The cause and the next step, for a person.
+    pub(super) description: String,
+    /// Whether the engine has found that its context does not fit into its memory.
+    pub(super) is_context_too_long: bool,
+}
+
 /// Why an engine cannot be attached.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LaunchError {
@@ -119,8 +128,8 @@ pub(super) enum LaunchError {
          SPX, or name a partition in {variable} in the engine's `environment`"
     )]
     Partitioned { gpu: GpuId, variable: String },
-    #[error("the engine {name} {how}")]
-    Ended { name: String, how: String },
+    #[error("the engine {name} {}", exit.description)]
+    Ended { name: String, exit: EngineExit },
     #[error(
         "the engine {name} generated no token within {limit:?}: {last}; raise start_limit_s if it needs longer"
     )]
@@ -136,7 +145,9 @@ impl From<LaunchError> for ShardError {
         match error {
             LaunchError::TooFewGpus { .. } | LaunchError::Partitioned { .. } => Self::permanent(error),
             // Each further attempt would load the weights again, and end the same way.
-            LaunchError::Ended { ref how, .. } if how.contains(CONTEXT_TOO_LONG) => Self::permanent(error),
+            LaunchError::Ended { exit: EngineExit { is_context_too_long: true, .. }, .. } => {
+                Self::permanent(error)
+            }
             _ => Self::transient(error),
         }
     }
@@ -167,6 +178,7 @@ pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool)
         | EngineError::Failed(_)
         | EngineError::Stopped
         | EngineError::MemberLost
+        | EngineError::OutOfFiles
         | EngineError::Parked
         | EngineError::Unauthorized
         | EngineError::AdminUnauthorized

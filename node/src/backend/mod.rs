@@ -105,6 +105,11 @@ pub(crate) trait Backend: Send + Sync {
     /// Returns how long a health check may wait for tokens, of whatever request.
     fn stall_limit(&self) -> Duration;
 
+    /// Returns whether the node has lately lacked the file descriptors to call the engine. A failed probe then says nothing about it.
+    fn is_out_of_files(&self) -> bool {
+        false
+    }
+
     /// Returns whether somebody else runs the engine. The node then only connects to it again, which costs nothing.
     fn is_external(&self) -> bool {
         false

@@ -55,7 +55,7 @@ pub(crate) const HELP: HelpTexts = &[
         "Estimated tokens of the recent prompts of one data-parallel rank.",
     ),
     ("helixflow_engine_crashes_total", "Engines that have failed after they were ready."),
-    ("helixflow_replica_ready", "1 if the replica is ready to serve."),
+    ("helixflow_replica_ready", "1 if the replica's engine has started."),
     ("helixflow_queue_depth", "Requests waiting to join the batch."),
     ("helixflow_active_sequences", "Sequences in the batch."),
     ("helixflow_busy_requests", "Waiting requests and active sequences, smoothed."),

@@ -82,6 +82,7 @@ impl ShardReport {
             awaits_member: false,
             changed_settings: Vec::new(),
             lacks_disk_tier: false,
+            is_out_of_files: false,
             engine_version: None,
             context: None,
             decode: None,

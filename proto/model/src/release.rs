@@ -9,4 +9,4 @@ pub const PREVIOUS_RELEASE: &str = "0.1.6";
 pub const PREVIOUS_LEVEL: FeatureLevel = FeatureLevel(13);
 
 /// The feature level of this build. The first new command or replicated field after a release raises it by one.
-pub const FEATURE_LEVEL: FeatureLevel = FeatureLevel(13);
+pub const FEATURE_LEVEL: FeatureLevel = FeatureLevel(14);

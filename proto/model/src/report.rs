@@ -210,6 +210,9 @@ pub struct ShardReport {
     /// Whether the engine runs without the disk tier of its deployment, because that disk had failed at its start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk_tier: bool,
+    /// Whether the node has lately lacked the file descriptors to call the engine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_out_of_files: bool,
     /// The context that its attached engine holds, which may be shorter than that of the version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub context: Option<u32>,

@@ -340,13 +340,11 @@ fn granite_passes_on_the_built_in_engine() -> Result<()> {
 }
 
 #[test]
-fn a_version_whose_tool_calls_break_is_rolled_back_once_the_deployment_opts_in() -> Result<()> {
+fn a_version_whose_tool_calls_break_is_rolled_back_unless_an_admin_forces_it() -> Result<()> {
     let team = Team::start(1, json!({ "gpus": 1 }))?;
-    let strict = json!({ "gpus": 1, "rollout": { "rollback_on_regression": true } });
     fs::write(team.file("faults-1000"), "unparsed-calls")?;
-    let reason =
-        "failed the tool call check 3 times, which the version before it passed: it wrote \"[TOOL_CALLS]";
-    check_refusal(&team.apply(1000, strict, &["--wait"])?, 1, &["rolled back", reason])?;
+    let reason = "failed the tool call check, which the version before it passed: it wrote \"[TOOL_CALLS]";
+    check_refusal(&team.apply(1000, json!({ "gpus": 1 }), &["--wait"])?, 1, &["rolled back", reason])?;
     assert!(!team.text(&["usage", "--json"])?.contains("\"m\""), "nobody pays for a check");
 
     // This version passes the checks.
@@ -364,16 +362,8 @@ fn a_version_whose_tool_calls_break_is_rolled_back_once_the_deployment_opts_in()
             .is_ok_and(|events| events.contains("-1008-gpus-1-vllm broke the tool calls of"))
     })?;
 
-    // Without the opt-in, the version keeps serving, and the command that waits for it says so.
-    check_refusal(
-        &team.apply(1000, json!({ "gpus": 1 }), &["--wait"])?,
-        1,
-        &[reason, "helixflow model rollback m"],
-    )?;
-    cluster.wait_for("a warning", |cluster| {
-        cluster.status().is_ok_and(|status| status["warnings"].to_string().contains("model rollback m"))
-    })?;
-    assert!(team.text(&["model", "list", "--served"])?.contains(reason));
+    stdout_of(team.apply(1000, json!({ "gpus": 1 }), &["--wait", "--skip-quick-checks"])?)?;
+    assert!(team.text(&["audit", "--json"])?.contains("skip_quick_checks"));
     Ok(())
 }
 

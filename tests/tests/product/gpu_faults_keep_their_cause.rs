@@ -64,13 +64,13 @@ impl Machine {
     }
 }
 
-fn script(mut gpu: Value) -> String {
+pub(crate) fn script(mut gpu: Value) -> String {
     gpu["uuid"] = json!("GPU-0");
     gpu["used"] = json!(0);
     json!({ "gpus": [gpu] }).to_string()
 }
 
-fn variables<'a>(library: &'a str, script: &'a str) -> [(&'a str, &'a str); 3] {
+pub(crate) fn variables<'a>(library: &'a str, script: &'a str) -> [(&'a str, &'a str); 3] {
     [("HELIXFLOW_NVML_LIBRARY", library), ("HELIXFLOW_NVML_STUB", script), ("HELIXFLOW_SYSFS", "/nowhere")]
 }
 

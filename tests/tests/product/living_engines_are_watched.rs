@@ -2,11 +2,14 @@
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use helixflow_tests::cluster::TINY_MODEL;
 use helixflow_tests::fleet::{Fleet, FleetSetup};
+use helixflow_tests::http::post_json_within;
 use helixflow_tests::tiny_repository::tiny_repository;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};
 
 /// Starts one node with the stand-in. `keys` are further keys of the engine.
@@ -39,6 +42,36 @@ fn a_request_that_its_engine_never_schedules_is_cancelled_and_sent_again() -> Re
     fleet.cluster.wait_for("the cancellation", |_| fleet.count_notes("cancelled-while-parked") == 1)?;
     assert_eq!(fleet.count_notes("worker-"), 1, "engine starts");
 
+    Ok(())
+}
+
+#[test]
+fn a_node_without_file_descriptors_is_the_problem_and_keeps_its_engine() -> Result<()> {
+    let fleet = start(json!({}))?;
+    let request = json!({ "model": TINY_MODEL, "prompt": "a", "max_tokens": 1 });
+    assert_eq!(fleet.complete(&request)?.0, 200);
+
+    let node = Pid::from_raw(fleet.cluster.process("node-1")?.pid.try_into()?).context("a process id")?;
+    let exhausted = Rlimit { current: Some(3), ..getrlimit(Resource::Nofile) };
+    let usual = prlimit(Some(node), Resource::Nofile, exhausted)?;
+
+    // Several requests at once need more connections than the node has open.
+    let api = fleet.api()?;
+    let long = json!({ "model": TINY_MODEL, "prompt": "a", "max_tokens": 32 }).to_string();
+    let ask = || drop(post_json_within(Duration::from_secs(1), &api, "/v1/completions", &long));
+
+    fleet.cluster.wait_for("the problem", |cluster| {
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(ask);
+            }
+        });
+        cluster.status().is_ok_and(|status| status["problems"].to_string().contains("NodeOutOfFiles"))
+    })?;
+
+    prlimit(Some(node), Resource::Nofile, usual)?;
+    assert_eq!(fleet.complete(&request)?.0, 200);
+    assert_eq!(fleet.count_notes("worker-"), 1, "engine starts");
     Ok(())
 }
 

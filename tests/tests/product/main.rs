@@ -14,6 +14,7 @@ mod a_team_proves_its_model;
 mod a_tenant_is_exported_and_erased;
 mod a_trials_readings_are_replayed;
 mod adapters_are_served_as_models;
+mod all_views_of_a_replica_agree;
 mod an_idle_cluster_uses_no_cpu;
 mod attached_engines_fail_safely;
 mod batches_survive_failures;

@@ -117,7 +117,7 @@ fn a_replica_that_writes_garbage_leaves_the_routing_and_is_restarted() -> Result
     let sound = model.pid(1)?;
 
     model.order(2, "garbage")?;
-    model.ask_until("with an answer that only repeats itself, 3 times in a row")?;
+    model.ask_until("with an answer that only repeats itself, several times in a row")?;
     model.fleet.cluster.wait_for("the routing", |_| {
         (0..20).all(|_| model.ask(QUESTION).is_ok_and(|text| text == "Paris."))
     })?;
@@ -159,9 +159,7 @@ fn the_only_replica_is_restarted_once_and_then_reported() -> Result<()> {
     let model = CheckedModel::start(1)?;
 
     model.fleet.order("faults", "errors")?;
-    model.ask_until(
-        "with an error of its engine, and stays in the routing because a restart has not helped",
-    )?;
+    model.ask_until("with an error of its engine, and is not restarted because a restart has not helped")?;
 
     assert!(model.problems()?.contains("a restart has not helped"), "{}", model.problems()?);
     assert_eq!(model.engine_starts(), 2);

@@ -164,8 +164,8 @@ impl<'a> ElasticFleet<'a> {
         load
     }
 
-    pub(super) fn reports(&self) -> impl Iterator<Item = &TimedReport> + Clone {
-        self.reports.values()
+    pub(super) const fn reports(&self) -> &BTreeMap<NodeId, TimedReport> {
+        &self.reports
     }
 
     pub(super) fn take_demand(

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use helixflow_model::{
     Autoscaling, Bytes, ClusterId, CoordinatorId, DeploymentSpec, Epoch, Incarnation, InvalidName, ModelId,
-    ModelSpec, NodeId, Region, ReplicaTemplate, ShardPhase, StandbyReport,
+    ModelSpec, NodeId, Region, ReplicaTemplate, StandbyReport,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
+use helixflow_policy::health::{Observations, ReplicaStatuses};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
 use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::routing::TimedReport;
@@ -127,22 +128,18 @@ impl SimulatedLeader {
         }
     }
 
-    pub(super) fn run_round<'r>(
+    pub(super) fn run_round(
         &mut self,
-        reports: impl Iterator<Item = &'r TimedReport> + Clone,
+        reports: &BTreeMap<NodeId, TimedReport>,
         standby: &BTreeMap<NodeId, StandbyReport>,
         models: BTreeMap<ModelId, GatewayDemand>,
         now: Duration,
     ) {
-        let reports = reports.map(|timed| timed.report.as_ref());
-        let shards =
-            reports.clone().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
-        let ready = shards
-            .filter(|(shard, _)| shard.phase == ShardPhase::Ready)
-            .map(|(shard, node)| (shard.fence, node));
-
+        let statuses = ReplicaStatuses::derive(&self.state, Observations::of_reports(reports));
         let live = self.state.nodes().keys().copied().collect();
-        let mut inputs = PlacementInputs { live, ready: ready.collect(), ..PlacementInputs::default() };
+        let mut inputs = PlacementInputs { live, ..PlacementInputs::default() }.with_statuses(&statuses);
+
+        let reports = reports.values().map(|timed| timed.report.as_ref());
         self.monitor.record(DemandReport { coordinator: COORDINATOR, models }, now);
         self.monitor.observe(&self.state, &mut inputs, reports.clone(), now);
 

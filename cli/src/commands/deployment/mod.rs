@@ -47,6 +47,9 @@ pub(crate) struct ApplyArgs {
     /// Accept a model even if the engines of all nodes are expected to fail on it
     #[arg(long)]
     skip_engine_check: bool,
+    /// Roll new versions out even if they fail the quick checks that the old ones pass
+    #[arg(long)]
+    skip_quick_checks: bool,
     /// Wait until all replicas are ready; fail if a rollout is rolled back or a replica cannot be placed
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
@@ -131,6 +134,7 @@ async fn send(
         prune: args.prune,
         dry_run: args.dry_run,
         skip_engine_check: args.skip_engine_check,
+        skip_quick_checks: args.skip_quick_checks,
         assumed_power_budgets: budgets.clone(),
         ..Default::default()
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use helixflow_client::Client;
-use helixflow_proto::v1::{Deployment, DeploymentStatus, RolloutPhase};
+use helixflow_proto::v1::{Deployment, DeploymentStatus, ObstacleKind, RolloutPhase};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::report::{activity, is_stopped};
@@ -125,12 +125,15 @@ fn describe_blocked(status: &DeploymentStatus) -> String {
     let name = status.deployment.as_ref().map_or("", |deployment| &deployment.name);
     match status.rollout() {
         _ if is_stopped(status) => status.obstacle.clone(),
+        _ if status.obstacle_kind() == ObstacleKind::UnwellReplica => {
+            format!("{}\nIt gets no requests. `helixflow status` names the next step", status.obstacle)
+        }
         RolloutPhase::Unspecified | RolloutPhase::Finishing => status.obstacle.clone(),
-        _ if status.obstacle.contains("\nnode-") => format!(
+        _ if status.obstacle_kind() == ObstacleKind::UnfitEngines => format!(
             "{}\nThe rollout goes on once those nodes can run it. `helixflow model rollback {name}` ends it",
             status.obstacle
         ),
-        _ if status.obstacle.contains(" waits for the adapter ") => {
+        _ if status.obstacle_kind() == ObstacleKind::Adapter => {
             format!("{}\nThe rollout goes on once the adapter loads, or is removed", status.obstacle)
         }
         _ => format!(

@@ -44,7 +44,7 @@ struct Source {
     /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
     #[arg(long, value_name = "FORMAT", conflicts_with = "engine", value_parser = quantization_parser())]
     quantize: Option<Quantization>,
-    /// From now on, roll a new version back if it fails a quick check or breaks more tool calls; otherwise that is a warning
+    /// From now on, roll a new version back if it breaks more tool calls of clients; otherwise that is a warning
     #[arg(long)]
     rollback_on_regression: bool,
     #[command(flatten)]
@@ -97,6 +97,9 @@ pub(crate) struct RolloutArgs {
     /// Let this rollout alone stop the only replica before its successor is ready, if no GPU is spare
     #[arg(long)]
     allow_downtime: bool,
+    /// Roll the new version out even if it fails the quick checks that the old one passes
+    #[arg(long)]
+    skip_quick_checks: bool,
     /// Show the first moves, and the capacity that the rollout leaves, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -238,6 +241,7 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
         replicas: args.replicas,
         max_unavailable: args.max_unavailable,
         allow_downtime: args.allow_downtime,
+        skip_quick_checks: args.skip_quick_checks,
         dry_run: args.dry_run,
         ..connection.wait(args.source.to_edit(client))?
     };

@@ -58,14 +58,29 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
     terminal::line(format_args!("catalogue\n{}", catalogue_table(catalogue.models())))
 }
 
-/// Says why each replica that is missing or not ready is so.
+/// Says why each replica that is missing or not ready is so, and which work waits.
 fn unready(status: &ShownStatus) -> String {
-    let replicas =
-        status.nodes.iter().flat_map(|node| node.replicas.iter().map(move |replica| (node, replica)));
-    let starting = replicas
-        .filter(|(node, replica)| node.health != "lost" && replica.phase != "ready")
-        .map(|(node, replica)| format!("\n{} on node-{}: {}", replica.title(), node.id, replica.progress()));
-    starting.chain(status.shortfalls.iter().map(|shortfall| format!("\nnot placed: {shortfall}"))).collect()
+    let mut lines = Vec::new();
+
+    // The nodes' reports have the progress of each start.
+    for node in status.nodes.iter().filter(|node| node.health != "lost") {
+        for replica in node.replicas.iter().filter(|replica| !matches!(replica.phase, "ready" | "unknown")) {
+            lines.push(format!("{} on node-{}: {}", replica.title(), node.id, replica.progress()));
+        }
+    }
+
+    for model in &status.models {
+        for replica in &model.replicas {
+            let started = replica.status.iter().filter(|status| status.has_started());
+            for condition in started.flat_map(|status| &status.conditions) {
+                lines.push(format!("replica-{} of {} {}", replica.id, model.id, condition.message));
+            }
+        }
+    }
+
+    lines.extend(status.shortfalls.iter().map(|shortfall| format!("not placed: {shortfall}")));
+    lines.extend(status.waits.iter().map(|wait| wait.message.clone()));
+    lines.iter().flat_map(|line| ["\n", line]).collect()
 }
 
 /// Describes the rollouts that are in progress or were rolled back, autoscaling, and adapters. A cluster without a quorum, or of an earlier

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
-use helixflow_proto::v1::{Fence, ReplicaPhase, RestartModelRequest, StatusResponse};
+use helixflow_proto::v1::{Fence, PlacedReplica, RestartModelRequest, StatusResponse, Wait};
 use tokio::time::{Instant, sleep};
 
 use crate::commands::cluster::parse_replica;
 use crate::context::endpoint::{ClusterConnection, Target};
+use crate::context::replicas::status_of;
 use crate::output::terminal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,7 +43,8 @@ pub(crate) struct Args {
 /// How far the restart of one replica has come.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Stage {
-    Waiting,
+    /// The restart has not begun. The sentence says why.
+    Waiting(Option<String>),
     Restarting,
     Ready,
     /// The replica is gone, or its order was withdrawn or has expired.
@@ -84,7 +86,7 @@ async fn follow(connection: &ClusterConnection, model: &str, replicas: &[Fence])
 
         for fence in replicas {
             let before = shown.get(&fence.replica);
-            let stage = stage(*fence, &pending, &status);
+            let stage = stage(*fence, &pending, &status)?;
             if before == Some(&stage) || matches!(before, Some(Stage::Ready | Stage::Dropped)) {
                 continue;
             }
@@ -108,12 +110,16 @@ fn are_successors_ready(model: &str, ordered: &[Fence], status: &StatusResponse)
     let last_id = ordered.iter().map(|fence| fence.replica).max();
     let versions =
         status.models.iter().filter(|version| version.model.as_ref().is_some_and(|spec| spec.id == model));
-    let placed = versions.flat_map(|version| &version.replicas).filter_map(|replica| replica.fence);
 
-    for successor in placed.filter(|fence| Some(fence.replica) > last_id) {
-        match start_stage(successor, status) {
+    for replica in versions.flat_map(|version| &version.replicas) {
+        let id = replica.fence.unwrap_or_default().replica;
+        if Some(id) <= last_id {
+            continue;
+        }
+
+        match start_stage(replica)? {
             Stage::Ready => {}
-            failed @ Stage::Failed(_) => show(model, successor.replica, &failed)?,
+            failed @ Stage::Failed(_) => show(model, id, &failed)?,
             _ => return Ok(false),
         }
     }
@@ -135,40 +141,38 @@ async fn read_cluster(connection: &ClusterConnection) -> anyhow::Result<(Vec<Fen
     }
 }
 
-fn stage(ordered: Fence, pending: &[Fence], status: &StatusResponse) -> Stage {
+fn stage(ordered: Fence, pending: &[Fence], status: &StatusResponse) -> anyhow::Result<Stage> {
     if pending.contains(&ordered) {
-        return Stage::Waiting;
+        let is_own = |wait: &&Wait| wait.replica == Some(ordered.replica) && wait.node.is_none();
+        return Ok(Stage::Waiting(status.waits.iter().find(is_own).map(|wait| wait.message.clone())));
     }
 
-    let mut placed =
-        status.models.iter().flat_map(|model| &model.replicas).filter_map(|replica| replica.fence);
-    let Some(current) = placed.find(|fence| fence.replica == ordered.replica && *fence != ordered) else {
-        return Stage::Dropped;
-    };
+    let is_later = |fence: Fence| fence.replica == ordered.replica && fence != ordered;
+    let mut placed = status.models.iter().flat_map(|model| &model.replicas);
 
-    start_stage(current, status)
+    placed.find(|replica| replica.fence.is_some_and(is_later)).map_or(Ok(Stage::Dropped), start_stage)
 }
 
 /// Returns the stage of a generation that has been placed.
-fn start_stage(current: Fence, status: &StatusResponse) -> Stage {
-    let all_reports = status.nodes.iter().flat_map(|node| &node.replicas);
-    let reports: Vec<_> = all_reports.filter(|report| report.fence == Some(current)).collect();
-    if let Some(failed) = reports.iter().find(|report| report.phase() == ReplicaPhase::Failed) {
-        return Stage::Failed(failed.detail.clone());
-    }
+fn start_stage(replica: &PlacedReplica) -> anyhow::Result<Stage> {
+    let status = status_of(replica)?;
 
-    let is_ready = !reports.is_empty() && reports.iter().all(|report| report.phase() == ReplicaPhase::Ready);
-    if is_ready { Stage::Ready } else { Stage::Restarting }
+    Ok(match status.obstacle() {
+        Some(obstacle) if status.has_failed() || status.needs_admin => Stage::Failed(obstacle.to_owned()),
+        _ if status.is_ready => Stage::Ready,
+        _ => Stage::Restarting,
+    })
 }
 
 fn show(model: &str, replica: u64, stage: &Stage) -> anyhow::Result<()> {
     let text = match stage {
-        Stage::Waiting => "waits for its turn",
+        Stage::Waiting(Some(sentence)) => return terminal::line(terminal::escape(sentence)),
+        Stage::Waiting(None) => "waits for its turn",
         Stage::Restarting => "finishes its requests, and starts again",
         Stage::Ready => "is ready",
         Stage::Dropped => "was replaced or removed, or its restart was withdrawn",
-        Stage::Failed(error) => bail!(
-            "replica-{replica} has failed to start: {error}\nFurther restarts wait until it is ready; withdraw them with \
+        Stage::Failed(obstacle) => bail!(
+            "replica-{replica} {obstacle}\nFurther restarts wait until it is ready; withdraw them with \
              `helixflow model restart {model} --cancel`"
         ),
     };

@@ -170,7 +170,8 @@ pub(crate) async fn wait_until_empty(
         most = left.max(most);
         progress.show("replicas moved", most - left, most);
 
-        let now = (left, status.models.clone());
+        let replicas = status.models.iter().flat_map(|model| &model.replicas);
+        let now = (left, replicas.map(|replica| replica.fence).collect::<Vec<_>>());
         if last.as_ref() != Some(&now) {
             last = Some(now);
             changed = Instant::now();
@@ -194,12 +195,8 @@ pub(crate) async fn wait_until_empty(
 
 /// Whether a model with a replica on these nodes is blocked. What other models lack, perhaps because they were displaced, stops no drain.
 fn blocks_drain(plan: &PlanResponse, status: &StatusResponse, nodes: &[u64]) -> bool {
-    // A summary begins with the name of the model, or with that of its prefill pool.
-    let is_blocked = |name: &str| {
-        let lasting = plan.blocked.iter().filter(|blocked| !blocked.is_temporary);
-        let mut rests = lasting.filter_map(|blocked| blocked.summary.strip_prefix(name));
-        rests.any(|rest| rest.starts_with([' ', ':']))
-    };
+    let is_blocked =
+        |name: &str| plan.blocked.iter().any(|blocked| !blocked.is_temporary && blocked.model == name);
 
     let on_nodes =
         status.models.iter().filter(|model| model.replicas.iter().any(|replica| is_on(replica, nodes)));
@@ -237,14 +234,10 @@ mod tests {
         let models = vec![ModelStatus { model, replicas: vec![replica], ..Default::default() }];
         let status = StatusResponse { models, ..Default::default() };
 
-        for (summary, expected) in [
-            ("coder version 1 stays on draining GPUs", true),
-            ("coder:prefill version 1 lacks a replica", true),
-            ("coder-small version 1 lacks a replica", false),
-        ] {
-            let blocked = vec![BlockedModel { summary: summary.to_owned(), ..Default::default() }];
+        for (name, expected) in [("coder", true), ("coder-small", false)] {
+            let blocked = vec![BlockedModel { model: name.to_owned(), ..Default::default() }];
             let plan = PlanResponse { blocked, ..Default::default() };
-            assert_eq!(blocks_drain(&plan, &status, &[2]), expected, "{summary}");
+            assert_eq!(blocks_drain(&plan, &status, &[2]), expected, "{name}");
         }
     }
 }

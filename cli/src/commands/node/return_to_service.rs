@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::maintenance::is_on;
 use crate::commands::plan::render;
+use crate::context::replicas::{count_ready, status_of};
 use crate::output::progress::Progress;
 use crate::output::terminal;
 
@@ -159,8 +160,15 @@ fn judge(status: &StatusResponse, plan: &PlanResponse, nodes: &[u64]) -> anyhow:
         )));
     }
 
-    let ready = placed.iter().filter(|replica| is_ready(status, replica)).count();
+    for replica in &placed {
+        let replica_status = status_of(replica)?;
+        if let Some(obstacle) = replica_status.obstacle().filter(|_| replica_status.needs_admin) {
+            let id = replica.fence.unwrap_or_default().replica;
+            return Ok(Return::Failing(format!("replica-{id} {obstacle}")));
+        }
+    }
 
+    let ready = count_ready(placed.iter().copied())?;
     Ok(Return::Starting { ready: ready as u64, placed: placed.len() as u64 })
 }
 
@@ -171,17 +179,6 @@ fn problem_of(node: &NodeStatus) -> Option<String> {
 
     let failed = node.replicas.iter().find(|replica| replica.phase() == ReplicaPhase::Failed)?;
     Some(format!("cannot start {}: {}", failed.model, failed.detail))
-}
-
-/// A replica over several machines serves only when all its shards are ready.
-fn is_ready(status: &StatusResponse, replica: &PlacedReplica) -> bool {
-    replica.parts.iter().all(|shard| {
-        let reports =
-            status.nodes.iter().filter(|node| node.node == shard.node).flat_map(|node| &node.replicas);
-        reports
-            .filter(|report| report.fence == replica.fence)
-            .any(|report| report.phase() == ReplicaPhase::Ready)
-    })
 }
 
 fn report(names: &str, ready: u64) -> anyhow::Result<()> {

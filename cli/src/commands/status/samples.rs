@@ -189,9 +189,8 @@ pub(crate) fn servers() -> StatusResponse {
     };
 
     let replicas = nodes.iter().flat_map(placed).collect();
-    StatusResponse {
-        nodes,
-        models: vec![v1::ModelStatus { model: Some(model), replicas, ..Default::default() }],
-        ..fleet()
-    }
+    let model =
+        v1::ModelStatus { model: Some(model), replicas, ready_replicas: Some(32), ..Default::default() };
+
+    StatusResponse { nodes, models: vec![model], ..fleet() }
 }

@@ -5,9 +5,7 @@ use std::fmt::Write;
 
 use comfy_table::Table;
 use helixflow_model::RegionStatus;
-use helixflow_proto::shown::{
-    PlacedReplica, ShownBatches, ShownModel, ShownNode, ShownPower, ShownReplica, ShownStatus,
-};
+use helixflow_proto::shown::{ShownBatches, ShownModel, ShownNode, ShownPower, ShownReplica, ShownStatus};
 
 use super::nodes::{nodes, notes};
 use crate::output::problems::{Notice, notices};
@@ -110,8 +108,7 @@ fn replicas(status: &ShownStatus) -> Table {
         };
 
         let has_versions = status.models.iter().filter(|other| other.id == model.id).count() > 1;
-        let ready = model.replicas.iter().filter(|placed| is_ready(status, placed)).count();
-        let ready = format!("{ready}/{}", model.replicas_wanted);
+        let ready = format!("{}/{}", ready_count(model), model.replicas_wanted);
         table.add_row([
             if has_versions { format!("{}\n  {}", model.id, model.version) } else { model.id.clone() },
             requests(model).iter().fold(ready, |text, requests| format!("{text}\n{requests}")),
@@ -191,7 +188,6 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
             )
         });
 
-        let ready = model.replicas.iter().filter(|placed| is_ready(status, placed)).count();
         table.add_row([
             model.id.clone(),
             model.version.clone(),
@@ -201,7 +197,7 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
             } else {
                 model.context.to_string()
             },
-            format!("{ready} of {} ready", model.replicas_wanted),
+            format!("{} of {} ready", ready_count(model), model.replicas_wanted),
             requests(model).unwrap_or_else(|| "–".to_owned()),
             placed.collect::<Vec<_>>().join("\n"),
         ]);
@@ -210,19 +206,9 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
     table
 }
 
-/// Whether a replica can get requests: it is in the routing, and every node reports it ready on GPUs that work.
-fn is_ready(status: &ShownStatus, placed: &PlacedReplica) -> bool {
-    let is_ready_on = |node: &ShownNode| {
-        let is_quarantined = |id: &String| node.gpus.iter().any(|gpu| gpu.id == *id && gpu.is_quarantined());
-
-        node.replicas.iter().any(|replica| {
-            (replica.id, replica.generation, replica.phase) == (placed.id, placed.generation, "ready")
-                && !replica.gpus.iter().any(is_quarantined)
-        })
-    };
-
-    let node = |id: &u64| status.nodes.iter().find(|node| node.id == *id);
-    !placed.withdrawn && placed.nodes.iter().all(|id| node(id).is_some_and(is_ready_on))
+/// Returns the number of a version's ready replicas, which a coordinator of an earlier release does not tell.
+fn ready_count(model: &ShownModel) -> String {
+    model.ready_replicas.map_or_else(|| "?".to_owned(), |ready| ready.to_string())
 }
 
 /// Which requests the version gets, unless it gets all that no newer version takes, and where it may run.
@@ -251,15 +237,6 @@ mod tests {
         assert!(text.contains("86.5 °C, hot, no-new-shards"), "{text}");
         assert!(text.contains("1500 MHz, limit 1450"), "{text}");
         assert!(text.contains(" 40*") && !text.contains("40.0 °C"), "a cool GPU has only its cell: {text}");
-    }
-
-    #[test]
-    fn a_replica_that_has_failed_its_checks_is_not_ready() {
-        let mut status = ShownStatus::from(samples::servers());
-        assert!(is_ready(&status, &status.models[0].replicas[0]));
-
-        status.models[0].replicas[0].withdrawn = true;
-        assert!(!is_ready(&status, &status.models[0].replicas[0]));
     }
 
     #[test]

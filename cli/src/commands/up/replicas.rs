@@ -2,19 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_proto::v1::{
-    Duty, ModelSpec, ModelStatus, NodeStatus, PlacedReplica, ReplicaPhase, StatusResponse,
-};
-
-/// How the coordinators begin the reason that a model does not fit into any node's memory.
-const TOO_LARGE: &str = "it needs ";
+use helixflow_proto::v1::{Duty, ModelSpec, ModelStatus, NodeStatus, ReplicaStatus, StatusResponse};
 
 /// The state of one model, or of several together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ModelState {
     /// Some replicas are not ready yet.
     Waiting,
-    /// All replicas that can be placed are ready.
+    /// All replicas that can be placed have started.
     Ready,
     /// No replica is ready or about to be, for this reason.
     Failed(String),
@@ -67,10 +62,8 @@ impl ModelState {
 
 /// The ids of the models with a ready replica.
 pub(crate) fn ready_models(status: &StatusResponse) -> BTreeSet<String> {
-    let has_replica = |model: &&ModelStatus| {
-        model.replicas.iter().any(|replica| phases(status, replica).any(|phase| phase == ReplicaPhase::Ready))
-    };
-    status.models.iter().filter(has_replica).map(|model| id_of(model).to_owned()).collect()
+    let serving = status.models.iter().filter(|model| model.ready_replicas() > 0);
+    serving.map(|model| id_of(model).to_owned()).collect()
 }
 
 fn id_of(model: &ModelStatus) -> &str {
@@ -79,18 +72,19 @@ fn id_of(model: &ModelStatus) -> &str {
 
 fn of_version(status: &StatusResponse, model: &ModelStatus) -> ModelState {
     let Some(spec) = &model.model else { return ModelState::Waiting };
-    let is = |replica: &&PlacedReplica, phase| phases(status, replica).all(|found| found == phase);
-    let ready = model.replicas.iter().filter(|replica| is(replica, ReplicaPhase::Ready)).count();
-    let has_failed =
-        |replica: &&PlacedReplica| phases(status, replica).any(|phase| phase == ReplicaPhase::Failed);
-    let failed = model.replicas.iter().filter(has_failed).count();
+    let count = |matches: fn(&ReplicaStatus) -> bool| {
+        model.replicas.iter().filter(|replica| replica.status.as_ref().is_some_and(matches)).count()
+    };
 
-    let name = format!("{} version {} ", spec.id, spec.version);
-    let shortfall = status.shortfalls.iter().find(|shortfall| shortfall.starts_with(&name));
-    if ready + failed < model.replicas.len() || (ready < spec.replicas as usize && shortfall.is_none()) {
+    // The cluster must come up with a replica that needs an admin too, or nobody could repair it.
+    let started = count(|status| status.is_ready || status.needs_admin);
+    let failed = count(ReplicaStatus::has_failed);
+
+    let is_placing = started < spec.replicas as usize && model.shortfall.is_none();
+    if started + failed < model.replicas.len() || is_placing {
         return ModelState::Waiting;
     }
-    if ready > 0 {
+    if started > 0 {
         return ModelState::Ready;
     }
 
@@ -108,32 +102,18 @@ fn of_version(status: &StatusResponse, model: &ModelStatus) -> ModelState {
         .collect();
     let details = details.into_iter().map(|detail| format!("\n  {detail}")).collect::<String>();
 
-    let shortfall = shortfall.map_or("", String::as_str);
-    let hint = if shortfall.contains(TOO_LARGE) {
+    let shortfall = model.shortfall.clone().unwrap_or_default();
+    let hint = if shortfall.lacks_memory {
         ", or shorten the model's context with --model and --context N"
     } else {
         "; --model names another model"
     };
-    ModelState::Failed(format!("{shortfall}{hint}{details}"))
-}
-
-/// The phases that the nodes of a replica report; a node that has not reported it yet counts as unspecified.
-fn phases<'a>(
-    status: &'a StatusResponse,
-    replica: &'a PlacedReplica,
-) -> impl Iterator<Item = ReplicaPhase> + 'a {
-    let id = replica.fence.map(|fence| fence.replica);
-    replica.parts.iter().map(move |shard| {
-        let node = status.nodes.iter().find(|node| node.node == shard.node);
-        let mut reports = node.into_iter().flat_map(|node| &node.replicas);
-        let report = reports.find(|report| report.fence.map(|fence| fence.replica) == id);
-        report.map_or(ReplicaPhase::Unspecified, |report| report.phase())
-    })
+    ModelState::Failed(format!("{}{hint}{details}", shortfall.message))
 }
 
 #[cfg(test)]
 mod tests {
-    use helixflow_proto::v1::{Fence, PlacedPart, ReplicaReport};
+    use helixflow_proto::v1::{Fence, PlacedReplica, ReplicaPhase, ReplicaReport, Shortfall};
 
     use super::*;
 
@@ -149,11 +129,20 @@ mod tests {
                 ..Default::default()
             };
 
-            let parts = vec![PlacedPart::default()];
-            let placed = phase.map(|_| PlacedReplica { fence, parts, ..Default::default() });
+            let is_ready = *phase == Some(ReplicaPhase::Ready);
+            let placed = phase.map(|phase| {
+                let phase = if phase == ReplicaPhase::Failed { "failed" } else { "starting" }.to_owned();
+                let status = Some(ReplicaStatus { phase, is_ready, ..Default::default() });
+                PlacedReplica { fence, status, ..Default::default() }
+            });
+
+            let shortfall = shortfalls.iter().find(|text| text.starts_with(id));
             status.models.push(ModelStatus {
                 model: Some(spec),
                 replicas: placed.into_iter().collect(),
+                ready_replicas: Some(is_ready.into()),
+                shortfall: shortfall
+                    .map(|text| Shortfall { message: (*text).to_owned(), lacks_memory: true }),
                 ..Default::default()
             });
 
@@ -167,7 +156,6 @@ mod tests {
             }));
         }
 
-        status.shortfalls = shortfalls.iter().map(|text| (*text).to_owned()).collect();
         status
     }
 

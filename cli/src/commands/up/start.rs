@@ -122,7 +122,7 @@ pub(crate) async fn run(
 
     let status = start.any.status().await?;
     let ready = replicas::ready_models(&status);
-    let named = wanted.map(|model| model.id);
+    let named = wanted.map(|model| model.id).filter(|id| ready.contains(id));
     let others = ready.into_iter().filter(|other| Some(other) != named.as_ref());
 
     let specs = status

@@ -1,7 +1,7 @@
-//! The requests of the quick checks, and the verdicts on their answers.
+//! The requests of the quick checks, and whether their answers pass.
 
 use helixflow_model::RepetitionDetector;
-use helixflow_policy::state::{QuickCheck, Symptom};
+use helixflow_policy::state::{CHECK_ATTEMPTS, QuickCheck, Symptom};
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -17,8 +17,20 @@ const MAX_TEXT_BYTES: usize = 400;
 /// The characters of a wrong answer that a failure quotes.
 const QUOTED: usize = 80;
 
+/// The questions of each check. A failure is confirmed with the later ones, which all have the same answer.
+const CHAT_QUESTIONS: [&str; CHECK_ATTEMPTS as usize] = [
+    "What is the capital of France?",
+    "Name the capital of France.",
+    "I am planning a trip. Which city is the capital of France?",
+];
+const TOOL_QUESTIONS: [&str; CHECK_ATTEMPTS as usize] = [
+    "What is the weather in Paris?",
+    "Please look up the current weather in Paris, France.",
+    "I land in France in an hour. Use your tool to get the weather in Paris.",
+];
+
 /// Returns the part of a check's request that is the same for all replicas. Sampling is greedy.
-pub(super) fn request_of(check: QuickCheck) -> ShardGenerateRequest {
+pub(super) fn request_of(check: QuickCheck, question: u8) -> ShardGenerateRequest {
     let parameters =
         json!({ "type": "object", "properties": { "city": { "type": "string" } }, "required": ["city"] });
     let tool = ToolDefinition {
@@ -29,10 +41,11 @@ pub(super) fn request_of(check: QuickCheck) -> ShardGenerateRequest {
     };
 
     // The call is not forced, since a grammar would hide a wrong template or parser.
-    let (question, tools) = match check {
-        QuickCheck::Chat => ("What is the capital of France?", Vec::new()),
-        QuickCheck::ToolCall => ("What is the weather in Paris?", vec![tool]),
+    let (questions, tools) = match check {
+        QuickCheck::Chat => (CHAT_QUESTIONS, Vec::new()),
+        QuickCheck::ToolCall => (TOOL_QUESTIONS, vec![tool]),
     };
+    let question = questions[usize::from(question) % questions.len()];
 
     let messages =
         vec![ChatTurn { role: "user".to_owned(), content: question.to_owned(), ..ChatTurn::default() }];
@@ -92,9 +105,9 @@ impl CheckAnswer {
         }
     }
 
-    /// Whether the rest of the answer cannot change the verdict.
+    /// Whether the rest of the answer cannot change the result.
     pub(super) fn is_decided(&self) -> bool {
-        let has_answered = self.check == QuickCheck::Chat && self.verdict().is_ok();
+        let has_answered = self.check == QuickCheck::Chat && self.result().is_ok();
         has_answered || self.text.len() > MAX_TEXT_BYTES || self.repetition.has_repeated()
     }
 
@@ -103,12 +116,12 @@ impl CheckAnswer {
         if self.repetition.has_repeated() { Symptom::Repetition } else { Symptom::WrongAnswer }
     }
 
-    pub(super) fn verdict(&self) -> Result<(), String> {
+    pub(super) fn result(&self) -> Result<(), String> {
         let quote = |text: &str| format!("{:?}", text.trim().chars().take(QUOTED).collect::<String>());
         let names_city = |text: &str| text.to_lowercase().contains(CITY);
         match (self.check, &self.call) {
             (QuickCheck::Chat, _) if names_city(&self.text) => Ok(()),
-            (QuickCheck::Chat, _) => Err(format!("it gave {} as the capital of France", quote(&self.text))),
+            (QuickCheck::Chat, _) => Err(format!("it gave {} instead of Paris", quote(&self.text))),
             _ if self.is_malformed => Err(format!("its call was malformed: {}", quote(&self.text))),
             (_, None) => Err(format!("it wrote {} instead of a call", quote(&self.text))),
             (_, Some((name, arguments))) => {
@@ -136,7 +149,7 @@ mod tests {
                 answer.read(chunk(kind));
             }
         }
-        answer.verdict().err().unwrap_or_default()
+        answer.result().err().unwrap_or_default()
     }
 
     #[test]
@@ -145,7 +158,7 @@ mod tests {
         let deltas = vec![Kind::Reasoning("!".repeat(40)).into()];
         answer.read(Event::Chunk(TokenChunk { token_ids: vec![0; 40], deltas, ..Default::default() }));
 
-        assert!(answer.is_decided() && answer.verdict().is_err());
+        assert!(answer.is_decided() && answer.result().is_err());
         assert_eq!(answer.symptom(), Symptom::Repetition);
     }
 
@@ -155,7 +168,7 @@ mod tests {
         assert_eq!(judge(QuickCheck::Chat, vec![text("It is PA"), text("RIS.")]), "");
         assert_eq!(
             judge(QuickCheck::Chat, vec![Kind::Reasoning("Paris".to_owned()), text("!!\n!")]),
-            r#"it gave "!!\n!" as the capital of France"#
+            r#"it gave "!!\n!" instead of Paris"#
         );
 
         let call = |name: &str, arguments: &str| {

@@ -4,12 +4,12 @@ use futures::TryStreamExt;
 use helixflow_model::{ReplicaRole, RequestId, TenantId, prefill_pool_id};
 use helixflow_policy::replica_checks::CheckOutcome;
 use helixflow_policy::routing::Candidate;
-use helixflow_policy::state::{NOBODY, QuickCheck, Symptom};
+use helixflow_policy::state::{MAX_REASON_BYTES, NOBODY, QuickCheck, Symptom};
 use helixflow_proto::context::{CallContext, Priority};
-use helixflow_proto::error::EngineFault;
+use helixflow_proto::error::{EngineFault, Reason};
 use helixflow_proto::v1::{PrefillPeer, ShardGenerateRequest};
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::answers::{CheckAnswer, request_of};
 use super::{Checks, TIMEOUT};
@@ -35,15 +35,29 @@ pub(super) enum CheckError {
 }
 
 impl CheckError {
-    /// Returns what the attempt says about its replica. Only the engine's own answer counts, since a client can cause any delay or crash.
-    pub(super) fn outcome(&self) -> CheckOutcome {
-        match self {
-            Self::Wrong(symptom, _) => CheckOutcome::Failed(*symptom),
-            Self::Call(status) if EngineFault::of(status) == Some(EngineFault::Error) => {
-                CheckOutcome::Failed(Symptom::EngineError)
-            }
-            Self::Call(_) | Self::TimedOut => CheckOutcome::Inconclusive,
-        }
+    /// Returns what the attempt says. About a replica only the engine's own answer counts, since a client can cause any delay or crash.
+    /// A version for which a rollout waits also fails by a refusal or a timeout.
+    pub(super) fn outcome(&self, decides_version: bool) -> CheckOutcome {
+        let symptom = match self {
+            Self::Wrong(symptom, _) => *symptom,
+            Self::Call(status) if EngineFault::of(status) == Some(EngineFault::Error) => Symptom::EngineError,
+            Self::Call(status) if is_transient(status) => return CheckOutcome::Inconclusive,
+            Self::Call(_) | Self::TimedOut if decides_version => Symptom::EngineError,
+            Self::Call(_) | Self::TimedOut => return CheckOutcome::Inconclusive,
+        };
+
+        // The reason of a rollback quotes the failure, and needs the other half of the bytes.
+        let mut detail = self.to_string();
+        detail.truncate(detail.floor_char_boundary(MAX_REASON_BYTES / 2));
+        CheckOutcome::Failed(symptom, detail)
+    }
+}
+
+/// Whether the replica is busy, is stopping or cannot be reached.
+fn is_transient(status: &Status) -> bool {
+    match Reason::of(status).and_then(|name| name.parse().ok()) {
+        Some(Reason::Internal) => false,
+        _ => matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::Aborted),
     }
 }
 
@@ -70,6 +84,7 @@ impl Checks {
     pub(super) async fn ask(
         &self,
         check: QuickCheck,
+        question: u8,
         target: &CheckTarget,
         deadline: Instant,
     ) -> Result<(), CheckError> {
@@ -80,7 +95,9 @@ impl Checks {
             ..CallContext::new(RequestId::from_random(self.dispatch.random.next_u64()))
         };
 
-        timeout_at(deadline, read_answer(check, target, &context)).await.unwrap_or(Err(CheckError::TimedOut))
+        timeout_at(deadline, read_answer(check, question, target, &context))
+            .await
+            .unwrap_or(Err(CheckError::TimedOut))
     }
 }
 
@@ -103,13 +120,14 @@ fn prefill_peer(snapshot: &Snapshot, candidate: &Candidate) -> Option<PrefillPee
     })
 }
 
-/// Reads the answer only until the verdict is clear.
+/// Reads the answer only until its result is clear.
 async fn read_answer(
     check: QuickCheck,
+    question: u8,
     target: &CheckTarget,
     context: &CallContext,
 ) -> Result<(), CheckError> {
-    let request = request_of(check);
+    let request = request_of(check, question);
     let mut replies =
         target.channel.call([&request, &target.request], context).await.map_err(CheckError::Call)?;
 
@@ -120,5 +138,5 @@ async fn read_answer(
         reply.event.into_iter().for_each(|event| answer.read(event));
     }
 
-    answer.verdict().map_err(|text| CheckError::Wrong(answer.symptom(), text))
+    answer.result().map_err(|text| CheckError::Wrong(answer.symptom(), text))
 }

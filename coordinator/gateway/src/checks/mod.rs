@@ -3,18 +3,16 @@
 //! A check calls a replica directly. It belongs to no tenant, so it has no usage record and no quota, and it wakes no stopped model.
 //!
 //! ```text
-//! answers     the requests, and the verdicts on their answers
+//! answers     the requests, and whether their answers pass
 //! call        sends one check to one replica
-//! rollouts    the leader's checks of versions
-//! replicas    the leader's checks of each replica
+//! scheduled   the checks that the leader's monitor asks for
 //! on_demand   the checks that an admin asks for
 //! ```
 
 mod answers;
 mod call;
 mod on_demand;
-mod replicas;
-mod rollouts;
+mod scheduled;
 
 use std::time::Duration;
 
@@ -35,17 +33,13 @@ pub(crate) struct Checks {
     pub(crate) dispatch: Dispatch,
     pub(crate) propose: Propose,
     pub(crate) env: Env,
-    /// The time between the checks of a busy replica; zero turns the checks of each replica off.
+    /// The time between the checks of a busy replica; zero leaves only the checks of rollouts.
     pub(crate) interval: Duration,
 }
 
 impl Checks {
     /// Runs for as long as it is polled.
     pub(crate) async fn run(&self, is_leader: impl Fn() -> bool, orders: &CheckOrders) {
-        tokio::join!(
-            self.check_versions(&is_leader),
-            self.check_replicas(&is_leader),
-            self.serve_orders(orders)
-        );
+        tokio::join!(self.check_replicas(&is_leader), self.serve_orders(orders));
     }
 }

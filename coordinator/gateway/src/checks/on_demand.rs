@@ -88,7 +88,7 @@ impl Checks {
         stream::iter(attempts).buffered(MAX_RUNNING).collect().await
     }
 
-    /// Repeats a failed attempt as the leader would, and adds the result to the row.
+    /// Confirms a failed attempt with the other questions, and adds the result to the row.
     async fn decide(
         &self,
         check: QuickCheck,
@@ -100,13 +100,13 @@ impl Checks {
             return ReplicaCheck { detail: "its node cannot be reached".to_owned(), ..row };
         };
 
-        for _ in 0..CHECK_ATTEMPTS {
-            let Err(error) = self.ask(check, &target, deadline).await else {
+        for question in 0..CHECK_ATTEMPTS {
+            let Err(error) = self.ask(check, question, &target, deadline).await else {
                 return ReplicaCheck { outcome: Outcome::Passed.into(), detail: String::new(), ..row };
             };
 
             row.detail = error.to_string();
-            if error.outcome() == CheckOutcome::Inconclusive {
+            if error.outcome(false) == CheckOutcome::Inconclusive {
                 return row;
             }
         }

@@ -3,12 +3,11 @@
 //! Reports arrive at the pace of their publisher: at most ten times a second, and sooner after an urgent change. Changes of the
 //! state are collected for as long.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{CoordinatorId, DataRank, NodeId};
-use helixflow_policy::routing::{GapMemory, HandoverDeadlines, RoutingTable, SlowStart, TimedReport};
+use helixflow_model::{CoordinatorId, DataRank};
+use helixflow_policy::routing::{GapMemory, HandoverDeadlines, RoutingTable, SlowStart};
 use helixflow_policy::state::{ClusterState, NodeHealth};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -51,7 +50,7 @@ pub(crate) async fn keep_current(
         prefixes.learn(&latest, &learned);
         learned = Arc::clone(&latest);
 
-        let timed = timed_reports(&latest, started);
+        let timed = latest.timed(started);
         let mut table = RoutingTable::build(&current, &timed, |replica, age| own.at(replica, started, age));
         gaps.apply(&mut table, &current, &timed, started - origin);
         slow_start.apply(&mut table, &current, started - origin);
@@ -78,13 +77,4 @@ pub(crate) async fn keep_current(
             () = sleep(MAX_INTERVAL) => {}
         }
     }
-}
-
-fn timed_reports(reports: &NodeReports, now: Instant) -> BTreeMap<NodeId, TimedReport> {
-    let timed = reports.iter().map(|(node, received)| {
-        let age = now.saturating_duration_since(received.at);
-        (node, TimedReport { report: Arc::clone(&received.report), age })
-    });
-
-    timed.collect()
 }

@@ -33,7 +33,14 @@ impl<'a> Planner<'a> {
         let mut draining = demand.by_urgency();
         draining.sort_by_key(|(id, draining)| is_ready(id, draining.replica));
 
-        let ready = demand.healthy.iter().filter(|(id, replica)| is_ready(id, replica)).count();
+        // A replacement that answers nothing for now cannot take the requests over.
+        let interrupted = &self.capacity.observed.interrupted;
+        let can_take_over = |id: &ReplicaId, replica: &Replica| {
+            is_ready(id, replica)
+                && !interrupted.contains(&Fence { replica: *id, generation: replica.generation })
+        };
+
+        let ready = demand.healthy.iter().filter(|(id, replica)| can_take_over(id, replica)).count();
         let mut total_ready =
             ready + draining.iter().filter(|(id, draining)| is_ready(id, draining.replica)).count();
         for (id, draining) in draining {

@@ -148,7 +148,10 @@ impl<'a> Planner<'a> {
         let mut draining = demand.by_urgency();
         draining.sort_by_key(|(id, group)| is_ready((*id, group.replica)));
         let Some((id, group)) = draining.into_iter().next() else { return };
-        let may_stop = !is_ready((id, group.replica)) || (ready > 1 && ready == demand.serving as usize);
+
+        // A group whose member is silent for a moment is still worth keeping.
+        let is_warm = self.capacity.observed.has_reported(group.replica) && self.is_ready(id, group.replica);
+        let may_stop = !is_warm || (ready > 1 && ready == demand.serving as usize);
         if may_stop && self.relocate(demand, id, group.replica, group.reason).is_ok() {
             demand.draining.remove(&id);
         }

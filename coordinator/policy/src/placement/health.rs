@@ -140,10 +140,10 @@ impl<'a> Planner<'a> {
         Some(of_gpus.max(self.state.node_setting(node)))
     }
 
-    /// Whether every shard of a replica is ready.
+    /// Whether a replica had a working engine at its last reports.
     pub(super) fn is_ready(&self, id: ReplicaId, replica: &Replica) -> bool {
         let fence = Fence { replica: id, generation: replica.generation };
-        replica.shards.iter().all(|shard| self.capacity.observed.ready.contains(&(fence, shard.node)))
+        self.capacity.observed.ready.contains(&fence)
     }
 
     pub(super) fn has_failed(&self, fence: Fence, node: NodeId) -> bool {

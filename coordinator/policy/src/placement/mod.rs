@@ -47,7 +47,7 @@ pub use failures::{FailureLog, ShardFailure};
 pub(crate) use gpu_needs::is_on_attached_engine;
 pub use losses::LossLog;
 pub(crate) use parallel_sizes::choose_parallelism;
-pub use plan::{BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason};
+pub use plan::{BlockedModel, PlacementInputs, PlacementPlan, PlanObstacles, Shortfall, ShortfallReason};
 pub use planner::{explain, plan};
 pub use sharing::ElasticDemand;
 pub use silence::MIN_WAIT_FOR_RETURN;

@@ -10,8 +10,10 @@ use helixflow_model::{
     Bytes, Epoch, Fence, GpuId, MilliCelsius, ModelId, NodeId, ReplicaId, Requirements, SchedulingState,
     StandbyReport, Zone,
 };
+use serde::{Deserialize, Serialize};
 
 use super::{ElasticDemand, EngineObstacles, ShardFailure, SupplyLimit, UnfitReason};
+use crate::health::{Effect, ReplicaStatuses};
 use crate::state::{Command, Heat, ModelKey, Move, Replica};
 
 /// The leader's knowledge beyond the replicated state.
@@ -29,8 +31,10 @@ pub struct PlacementInputs {
     pub failures: BTreeSet<ShardFailure>,
     /// The versions that have failed again and again: [`FailureLog::backing_off`](super::FailureLog::backing_off).
     pub backing_off: BTreeSet<ModelKey>,
-    /// The shards that are ready according to their nodes.
-    pub ready: BTreeSet<(Fence, NodeId)>,
+    /// The replicas that had a working engine at their last reports: [`Self::with_statuses`].
+    pub ready: BTreeSet<Fence>,
+    /// The replicas in `ready` that answer nothing for now. The planner neither relies on them nor takes them for expendable.
+    pub interrupted: BTreeSet<Fence>,
     /// The time for which each loading replica has been loading.
     pub loading: BTreeMap<Fence, Duration>,
     /// The groups of which a member reports that it has ended.
@@ -67,18 +71,30 @@ impl PlacementInputs {
         replica.shards.iter().all(|shard| self.live.contains(&shard.node))
     }
 
-    /// Lets the replicas that are out of the routing for failed checks count as starting, so that no other replica stops in reliance on them.
+    /// Adds the replicas that are ready or interrupted, according to their statuses.
     #[must_use]
-    pub fn without_withdrawn(mut self, state: &crate::state::ClusterState) -> Self {
-        self.ready.retain(|(fence, _)| !state.is_withdrawn(*fence));
+    pub fn with_statuses(mut self, statuses: &ReplicaStatuses<'_>) -> Self {
+        for status in statuses.placed().iter().filter(|status| status.is_warm()) {
+            self.ready.insert(status.fence);
+
+            if status.has(|condition| condition.effect() == Effect::Interrupted) {
+                self.interrupted.insert(status.fence);
+            }
+        }
+
         self
     }
 
-    /// Whether all shards of a replica are ready, according to current reports.
+    /// Whether a replica may be about to return, although it is not heard or answers nothing now.
+    pub fn is_in_doubt(&self, id: ReplicaId, replica: &Replica) -> bool {
+        let fence = Fence { replica: id, generation: replica.generation };
+        !self.has_reported(replica) || self.interrupted.contains(&fence)
+    }
+
+    /// Whether a replica can answer requests now, so that another one may stop in reliance on it.
     pub fn is_serving(&self, id: ReplicaId, replica: &Replica) -> bool {
         let fence = Fence { replica: id, generation: replica.generation };
-        self.has_reported(replica)
-            && replica.shards.iter().all(|shard| self.ready.contains(&(fence, shard.node)))
+        self.ready.contains(&fence) && !self.is_in_doubt(id, replica)
     }
 }
 
@@ -91,6 +107,8 @@ pub struct PlacementPlan {
     pub moves: Vec<Move>,
     /// The models that still have too few serving replicas after these moves.
     pub shortfalls: Vec<Shortfall>,
+    /// The pools of which a replica cannot leave draining GPUs, each with the reason why no replacement can be placed.
+    pub blocked_drains: Vec<(ModelKey, ShortfallReason)>,
     /// The replicas of autoscaling that are to finish their requests before they are removed, by their models.
     pub draining: BTreeMap<ModelId, BTreeSet<ReplicaId>>,
 }
@@ -101,6 +119,11 @@ impl PlacementPlan {
         self.moves.is_empty()
     }
 
+    /// Returns what the plan cannot do.
+    pub fn obstacles(&self) -> PlanObstacles {
+        PlanObstacles { shortfalls: self.shortfalls.clone(), blocked_drains: self.blocked_drains.clone() }
+    }
+
     /// The command that makes the moves; `None` if there are none.
     pub fn into_command(self) -> Option<Command> {
         let Self { based_on, moves, .. } = self;
@@ -108,8 +131,30 @@ impl PlacementPlan {
     }
 }
 
+/// The replicas that a plan cannot place. The leader passes them to the other coordinators.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanObstacles {
+    /// As in [`PlacementPlan`].
+    pub shortfalls: Vec<Shortfall>,
+    /// As in [`PlacementPlan`].
+    pub blocked_drains: Vec<(ModelKey, ShortfallReason)>,
+}
+
+impl PlanObstacles {
+    /// Returns the shortfall of a pool.
+    pub fn shortfall(&self, pool: &ModelKey) -> Option<&Shortfall> {
+        self.shortfalls.iter().find(|shortfall| shortfall.model == *pool)
+    }
+
+    /// Returns why a pool gets no further replica that it needs, whether a missing one or a replacement.
+    pub(crate) fn of_pool(&self, pool: &ModelKey) -> Option<&ShortfallReason> {
+        let drain = self.blocked_drains.iter().find(|(key, _)| key == pool).map(|(_, reason)| reason);
+        drain.or_else(|| self.shortfall(pool).map(|shortfall| &shortfall.reason))
+    }
+}
+
 /// A model with too few serving replicas, and the reason.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortfall {
     /// Which model.
     pub model: ModelKey,
@@ -151,7 +196,7 @@ impl fmt::Display for BlockedModel {
 }
 
 /// Why a replica cannot be placed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ShortfallReason {
     /// There is no live node.
     #[error("there is no live node: start one")]
@@ -313,17 +358,25 @@ pub enum ShortfallReason {
 }
 
 impl ShortfallReason {
-    /// The reasons that end without any action of an admin.
-    pub const TEMPORARY: [Self; 5] =
-        [Self::AwaitsWeights, Self::AwaitsTurn, Self::AwaitsRoom, Self::AwaitsEngines, Self::AwaitsStart];
+    /// Whether the reason ends without any action of an admin.
+    pub const fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::AwaitsWeights
+                | Self::AwaitsTurn
+                | Self::AwaitsRoom
+                | Self::AwaitsEngines
+                | Self::AwaitsStart
+        )
+    }
 
-    /// Whether it is one of [`Self::TEMPORARY`].
-    pub fn is_temporary(&self) -> bool {
-        Self::TEMPORARY.contains(self)
+    /// Whether a replica with a shorter context might fit.
+    pub const fn is_lack_of_memory(&self) -> bool {
+        matches!(self, Self::GpusTooSmall { .. } | Self::NotEnoughMemory { .. })
     }
 
     /// Whether other replicas take the room.
-    pub fn is_scarcity(&self) -> bool {
+    pub const fn is_scarcity(&self) -> bool {
         matches!(
             self,
             Self::NoFurtherNode

@@ -171,10 +171,16 @@ impl<'a> Planner<'a> {
     fn into_plan(self, demands: &[Demand<'a>]) -> PlacementPlan {
         let shortfalls = demands.iter().filter_map(|demand| self.shortfall(demand)).collect();
 
+        let stranded = demands.iter().filter(|demand| demand.draining.len() > demand.replacements());
+        let blocked_drains = stranded
+            .filter_map(|demand| Some((demand.key.clone(), self.shortfall_reason(demand.key)?)))
+            .collect();
+
         PlacementPlan {
             based_on: self.state.epoch(),
             moves: self.moves,
             shortfalls,
+            blocked_drains,
             draining: self.turns.draining,
         }
     }

@@ -414,7 +414,7 @@ fn is_ready_on(capacity: &FreeCapacity<'_>, key: &ModelKey, node: NodeId) -> boo
     let mut replicas = capacity.state.replicas().iter().filter(|(_, replica)| replica.runs_on(node));
     replicas.any(|(id, replica)| {
         let fence = Fence { replica: *id, generation: replica.generation };
-        replica.model == *key && capacity.observed.ready.contains(&(fence, node))
+        replica.model == *key && capacity.observed.ready.contains(&fence)
     })
 }
 

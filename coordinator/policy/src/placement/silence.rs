@@ -120,7 +120,7 @@ impl<'a> Planner<'a> {
 
         for (id, SilentReplica { replica, node, .. }) in silent.into_iter().rev().take(surplus) {
             // A replica that is heard again is about to be healthy, and then its replacement is the one that goes.
-            let is_returning = target > 0 && observed.is_serving(id, replica);
+            let is_returning = target > 0 && observed.has_reported(replica) && self.is_ready(id, replica);
             if is_returning || self.moves.len() >= MAX_MOVES {
                 continue;
             }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use helixflow_model::in_words;
 
-use super::replicas::{Condition, ModelView, ReplicaView, model_views};
+use super::replicas::{ModelView, ReplicaView, Standing, model_views};
 use super::{ClusterProblem, FleetHistory, ProblemInputs, ProblemKind};
+use crate::health::Condition;
 use crate::state::StartStatus;
 
 /// The start time of a model that nobody has measured.
@@ -52,7 +53,7 @@ impl Model<'_> {
             Some(fault) => fault,
             // An outage lasts until the model answers, also once its replacement starts as usual.
             None if self.inputs.is_open(ProblemKind::ModelUnavailable, name.as_str()) => self.activity(),
-            None if self.view.has(&Condition::Unknown) || self.is_first_start() => return None,
+            None if self.view.has(&Standing::Unknown) || self.is_first_start() => return None,
             None if !self.is_downtime_allowed(down_for) => self.activity(),
             None if down_for <= self.allowed_downtime() => return None,
             None => format!(
@@ -77,8 +78,8 @@ impl Model<'_> {
 
     /// Describes the first replica that has failed, is silent, or starts after a fault.
     fn fault(&self) -> Option<String> {
-        self.view.replicas.iter().find_map(|replica| match &replica.condition {
-            Condition::Broken(fault) => Some(fault.clone()),
+        self.view.replicas.iter().find_map(|replica| match &replica.standing {
+            Standing::Broken(fault) => Some(fault.clone()),
             _ => None,
         })
     }
@@ -86,18 +87,18 @@ impl Model<'_> {
     fn first_kept_out(&self) -> Option<String> {
         self.view.replicas.iter().find_map(|replica| {
             let reason = self.reason_to_keep_out(replica)?;
-            Some(format!("{} is ready, but {reason}", replica.fence.replica))
+            Some(format!("{} runs, but {reason}", replica.fence.replica))
         })
     }
 
     /// Describes a model that is down without a fault.
     fn activity(&self) -> String {
-        if self.view.has(&Condition::Starting) {
+        if self.view.has(&Standing::Starting) {
             "its replica is starting".to_owned()
-        } else if self.view.has(&Condition::Stopping) {
+        } else if self.view.has(&Standing::Stopping) {
             "its replica is stopping".to_owned()
         } else {
-            self.view.lasting_shortfall.unwrap_or("no replica is ready").to_owned()
+            self.view.lasting_shortfall.map_or_else(|| "no replica is ready".to_owned(), ToString::to_string)
         }
     }
 
@@ -124,7 +125,7 @@ impl Model<'_> {
 
         // After a restart of the whole machine, the replica is older than this coordinator's memory.
         let is_planned = |replica: &ReplicaView<'_>| {
-            self.history.is_new(replica.fence) && replica.condition != Condition::Stopping
+            self.history.is_new(replica.fence) && replica.standing != Standing::Stopping
         };
         view.replicas.iter().all(is_planned)
     }
@@ -159,14 +160,14 @@ impl Model<'_> {
         }
 
         let state = self.inputs.state;
-        let has_drained_node = state.nodes().keys().any(|id| super::nodes::is_drained(state, *id));
+        let has_drained_node = state.nodes().keys().any(|id| state.is_drained(*id));
         let is_planned = view.deployment.rollout.is_some() || (has_drained_node && !self.has_stalled());
         let shortfall = view.lasting_shortfall.filter(|_| !is_planned && view.deployment.spec.replicas > 0);
 
         let reason = match (self.fault(), shortfall) {
             (Some(fault), Some(shortfall)) => format!("{fault}, and {shortfall}"),
             (Some(fault), None) => fault,
-            (None, Some(shortfall)) => shortfall.to_owned(),
+            (None, Some(shortfall)) => shortfall.to_string(),
             (None, None) => return None,
         };
 
@@ -188,7 +189,8 @@ impl Model<'_> {
         let stalled_for = self.history.stalled_for(name, self.inputs.now);
 
         let problem = if self.view.is_rolling_out() {
-            let shortfall = self.view.lasting_shortfall.map(|text| format!(": {text}")).unwrap_or_default();
+            let shortfall =
+                self.view.lasting_shortfall.map(|shortfall| format!(": {shortfall}")).unwrap_or_default();
             let cause = format!("the rollout of {name} does not advance{shortfall}");
             let next_step = format!("see `helixflow plan`, or return with `helixflow model rollback {name}`");
             ClusterProblem::of_model(ProblemKind::RolloutStalled, name, cause, next_step)
@@ -210,23 +212,25 @@ impl Model<'_> {
             let name = self.view.name;
             let reason = self.reason_to_keep_out(replica)?;
 
-            let cause = format!("{id} of {name} is ready, but gets no requests, because {reason}");
+            let cause = format!("{id} of {name} runs, but gets no requests, because it {reason}");
             let next_step = "`helixflow status` shows the state of its node and its GPUs";
             let problem = ClusterProblem::new(ProblemKind::ReplicaNotRouted, id, cause, next_step);
             Some(ClusterProblem { model: Some(name.clone()), node: replica.replica.head(), ..problem })
         })
     }
 
-    fn reason_to_keep_out(&self, replica: &ReplicaView<'_>) -> Option<String> {
-        match &replica.condition {
-            Condition::KeptOut(reason) => Some(reason.clone()),
+    /// Returns the condition for which a replica with a working engine gets no requests, unless that is expected.
+    fn reason_to_keep_out<'r>(&self, replica: &ReplicaView<'r>) -> Option<Condition<'r>> {
+        let is_of_gpu = |condition: &Condition<'_>| {
+            matches!(condition, Condition::GpuOverheated(_) | Condition::GpuDraining(_))
+        };
+
+        match replica.standing {
+            Standing::KeptOut(Condition::PrefillMissing) if self.view.advances() => None,
+            Standing::KeptOut(condition) => Some(condition),
             // A slow replica is a problem of its own.
-            Condition::Reserve if self.inputs.state.slowdown(replica.fence).is_some() => None,
-            Condition::Reserve if self.view.has(&Condition::Serving) => {
-                Some("one of its GPUs is too hot, or is being taken out of service".to_owned())
-            }
-            Condition::AwaitsPrefill if !self.view.advances() => {
-                Some("its zone has no prefill replica of its version".to_owned())
+            Standing::Reserve if self.view.has(&Standing::Serving) => {
+                replica.conditions.iter().copied().find(is_of_gpu)
             }
             _ => None,
         }

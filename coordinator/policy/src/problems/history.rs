@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helixflow_model::{Fence, ModelId};
+use helixflow_model::{Fence, ModelId, UnixMillis};
 
 use super::ProblemInputs;
-use super::nodes::is_drained;
 use super::replicas::{ModelView, model_views};
+use crate::health::Condition;
 
 /// The earlier observations that the rules need.
 #[derive(Clone, Debug, Default)]
@@ -16,6 +16,8 @@ pub struct FleetHistory {
     inherited: Option<BTreeSet<Fence>>,
     /// The replicas that have answered.
     ready: BTreeSet<Fence>,
+    /// The time at which each present condition of a replica was first observed.
+    conditions: BTreeMap<(Fence, &'static str), UnixMillis>,
     models: BTreeMap<ModelId, ModelHistory>,
 }
 
@@ -43,7 +45,15 @@ impl FleetHistory {
         self.ready.retain(|fence| placed.contains(fence));
         self.ready.extend(replicas().filter(|replica| replica.answers()).map(|replica| replica.fence));
 
-        let has_drained_node = state.nodes().keys().any(|id| is_drained(state, *id));
+        let known = std::mem::take(&mut self.conditions);
+        for replica in replicas() {
+            for condition in &replica.conditions {
+                let key = (replica.fence, condition.kind());
+                self.conditions.insert(key, known.get(&key).copied().unwrap_or(inputs.wall_clock));
+            }
+        }
+
+        let has_drained_node = state.nodes().keys().any(|id| state.is_drained(*id));
         let start_times = start_times(inputs);
         let mut earlier = std::mem::take(&mut self.models);
 
@@ -58,6 +68,11 @@ impl FleetHistory {
             };
             self.models.insert(view.name.clone(), history);
         }
+    }
+
+    /// Returns the time at which a replica's condition was first observed; `None` before the next observation.
+    pub fn condition_since(&self, fence: Fence, condition: &Condition<'_>) -> Option<UnixMillis> {
+        self.conditions.get(&(fence, condition.kind())).copied()
     }
 
     pub(super) fn was_ready(&self, fence: Fence) -> bool {

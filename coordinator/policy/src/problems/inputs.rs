@@ -8,6 +8,8 @@ use helixflow_model::{CertificateValidity, CoordinatorId, ModelId, NodeId, NodeR
 use super::ProblemKind;
 use crate::capacity::TrafficQuarter;
 use crate::failover::Advice;
+use crate::health::{Observations, ReplicaStatuses};
+use crate::placement::Shortfall;
 use crate::power::PowerUsage;
 use crate::routing::TimedReport;
 use crate::state::{ClusterState, NodeUuid};
@@ -40,8 +42,8 @@ pub struct ProblemInputs<'a> {
     pub power: Vec<PowerUsage>,
     /// The prompts of the last quarter of an hour, by pool.
     pub traffic: BTreeMap<ModelId, TrafficQuarter>,
-    /// The replicas that the leader's last plan could not place, one sentence each, or why they are unknown.
-    pub shortfalls: Result<Vec<String>, String>,
+    /// The replicas that the leader's last plan could not place, or why they are unknown.
+    pub shortfalls: Result<Vec<Shortfall>, String>,
 }
 
 /// A coordinator's view of the Raft group.
@@ -113,9 +115,10 @@ impl GroupContact {
 }
 
 impl ProblemInputs<'_> {
-    /// Returns a node's report, unless the node has been silent for a lease.
-    pub(super) fn fresh_report(&self, node: NodeId) -> Option<&TimedReport> {
-        self.reports.get(&node).filter(|timed| timed.age < self.lease)
+    pub(super) fn statuses(&self) -> ReplicaStatuses<'_> {
+        let observations =
+            Observations { reports: &self.reports, unreachable: &self.unreachable, lease: self.lease };
+        ReplicaStatuses::derive(self.state, observations)
     }
 
     pub(super) fn fresh_reports(&self) -> impl Iterator<Item = &NodeReport> {

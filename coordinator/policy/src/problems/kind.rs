@@ -18,16 +18,16 @@ pub enum ProblemKind {
     /// A model answers, but with fewer replicas than it should have, because one has failed, starts again, or fits on no node. Next
     /// step: `helixflow status` shows each replica's phase and error, and `helixflow plan` says why no node fits.
     ReplicasMissing,
-    /// A replica is ready, but gets no requests. One of its GPUs is quarantined or too hot, no gateway can connect to its node, or it
+    /// A replica runs, but gets no requests. One of its GPUs is quarantined or too hot, no gateway can connect to its node, or it
     /// lacks a prefill replica. This is notified after five minutes. Next step: `helixflow status` shows the state of the node and of
     /// each GPU.
     ReplicaNotRouted,
     /// A replica keeps failing a quick check that its version has passed before. It leaves the routing, its caches are cleared, and then it
-    /// is restarted. It stays in the routing if a restart has not helped, or if several replicas fail alike. Next step:
+    /// is restarted. If that has not helped, or several replicas fail alike, it gets requests only while no other replica passes. Next step:
     /// `helixflow model test MODEL` shows what each replica answers. If only this one fails, drain its node and check the GPUs. If all do, try
     /// `helixflow model restart MODEL --clear-cache`.
     ReplicaFailsChecks,
-    /// A replica takes at least four times as long for a token as the others of its version, at a like batch size and context. Its
+    /// A replica takes at least four times as long for a token as the others of its version on the same kind of GPU, at a like batch size and context. Its
     /// conversations move, and it gets only the requests that the others cannot take. Next step: look for a throttled GPU or another
     /// process on its node. `helixflow model restart MODEL replica-7` gives it a new engine.
     ReplicaSlow,
@@ -98,6 +98,9 @@ pub enum ProblemKind {
     /// A node reports, but no coordinator can connect to its address. Next step: correct `grpc.advertise` in its configuration, and open
     /// its port in the firewall.
     NodeUnreachable,
+    /// A node has no free file descriptor, so it cannot open connections to its engines. They keep running, and requests go to other
+    /// replicas. Next step: raise the limit, which is `LimitNOFILE` of its systemd unit, and restart the node. It adopts its engines.
+    NodeOutOfFiles,
     /// A coordinator cannot talk to a node or to another coordinator, although a third one reaches both. A node's reports and requests take
     /// the detour through that one. Next step: check the cable, the routes and the firewall between the two machines.
     LinkBroken,

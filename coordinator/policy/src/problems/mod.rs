@@ -8,7 +8,7 @@
 //! ```text
 //! kind           the names of problems           inputs     what a coordinator knows
 //! problem        one problem                     history    what it remembers of the models
-//! coordinators   rules for Raft, disks, backups  replicas   the condition of each replica
+//! coordinators   rules for Raft, disks, backups  replicas   the standing of each replica
 //! certificates   rules for their dates           monitor    since when a problem lasts, and when it is told
 //! clocks         rules for wrong clocks
 //! recovery       rules for restored clusters

@@ -108,6 +108,11 @@ impl ProblemMonitor {
         problems
     }
 
+    /// Returns the earlier observations of the models and their replicas.
+    pub const fn history(&self) -> &FleetHistory {
+        &self.history
+    }
+
     /// Adds an observation.
     pub fn observe(&mut self, inputs: &ProblemInputs<'_>) {
         let now = inputs.now;

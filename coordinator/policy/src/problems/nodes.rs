@@ -9,12 +9,12 @@ use crate::state::{ClusterState, Node, NodeHealth};
 
 pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
     let state = inputs.state;
-    let mut problems = Vec::new();
+    let mut problems: Vec<ClusterProblem> = inputs.fresh_reports().filter_map(out_of_files).collect();
 
     for (id, node) in state.nodes() {
         problems.extend(expired_node(inputs, *id, node).or_else(|| lost_node(state, *id, node)));
 
-        if node.health == NodeHealth::Live && inputs.unreachable.contains(id) && !is_drained(state, *id) {
+        if node.health == NodeHealth::Live && inputs.unreachable.contains(id) && !state.is_drained(*id) {
             problems.push(unreachable_node(*id, node));
         }
     }
@@ -27,16 +27,19 @@ pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
     problems
 }
 
-/// Whether an admin has drained the node or its region, so that nobody waits for it.
-pub(super) fn is_drained(state: &ClusterState, id: NodeId) -> bool {
-    let region = state.nodes().get(&id).map(|node| state.region(&node.region).status);
-    !state.set_by_operator(id).keeps_shards() || region == Some(RegionStatus::Evacuating)
+fn out_of_files(report: &NodeReport) -> Option<ClusterProblem> {
+    let id = report.node;
+
+    report.replicas.iter().any(|shard| shard.is_out_of_files).then(|| {
+        let cause = format!("{id} has no free file descriptor, so it cannot call its engines");
+        ClusterProblem::of_node(ProblemKind::NodeOutOfFiles, id, cause, "raise its limit of open files")
+    })
 }
 
 fn lost_node(state: &ClusterState, id: NodeId, node: &Node) -> Option<ClusterProblem> {
     // A lost region speaks for all its nodes.
     let is_region_lost = state.region(&node.region).status == RegionStatus::Failed;
-    if node.health != NodeHealth::Lost || is_region_lost || is_drained(state, id) {
+    if node.health != NodeHealth::Lost || is_region_lost || state.is_drained(id) {
         return None;
     }
 

@@ -3,20 +3,24 @@
 use helixflow_model::{Fence, ModelId, ReplicaId};
 
 use super::{ClusterProblem, ProblemInputs, ProblemKind};
+use crate::health::Condition;
 use crate::state::{Conviction, Remedy, RestartObstacle};
 
 pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
-    let state = inputs.state;
+    let statuses = inputs.statuses();
     let mut problems = Vec::new();
 
-    for (id, replica) in state.replicas() {
-        let fence = Fence { replica: *id, generation: replica.generation };
-        let model = &replica.model.id;
+    for (replica, status) in inputs.state.replicas().values().zip(statuses.placed()) {
+        let model = status.pool;
 
-        let failing = state.conviction(*id).map(|conviction| failing_replica(fence, model, conviction));
-        let slow = state.slowdown(fence).map(|factor| slow_replica(*id, model, factor));
-
-        for problem in failing.into_iter().chain(slow) {
+        for condition in &status.conditions {
+            let problem = match *condition {
+                Condition::ChecksFailed { conviction, is_withdrawn } => {
+                    failing_replica(status.fence, model, conviction, is_withdrawn)
+                }
+                Condition::Slow(factor) => slow_replica(status.fence.replica, model, factor),
+                _ => continue,
+            };
             problems.push(ClusterProblem { model: Some(model.clone()), node: replica.head(), ..problem });
         }
     }
@@ -24,7 +28,12 @@ pub(super) fn problems(inputs: &ProblemInputs<'_>) -> Vec<ClusterProblem> {
     problems
 }
 
-fn failing_replica(fence: Fence, model: &ModelId, conviction: Conviction) -> ClusterProblem {
+fn failing_replica(
+    fence: Fence,
+    model: &ModelId,
+    conviction: Conviction,
+    is_withdrawn: bool,
+) -> ClusterProblem {
     let id = fence.replica;
     let failure = conviction.failure;
 
@@ -32,12 +41,21 @@ fn failing_replica(fence: Fence, model: &ModelId, conviction: Conviction) -> Clu
         _ if conviction.generation != fence.generation => "has been restarted".to_owned(),
         Remedy::ClearCaches => "is out of the routing while it is checked with empty caches".to_owned(),
         Remedy::Restart => "is out of the routing until its restart".to_owned(),
-        Remedy::Report(obstacle) => format!("stays in the routing because {obstacle}"),
+        Remedy::Report(obstacle) if is_withdrawn => {
+            format!("is out of the routing, but is not restarted because {obstacle}")
+        }
+        Remedy::Report(obstacle) => {
+            format!(
+                "stays in the routing, since no other replica passes; it is not restarted because {obstacle}"
+            )
+        }
     };
 
     let next_step = match conviction.remedy {
         Remedy::ClearCaches | Remedy::Restart => format!("`helixflow logs {model}` may show the cause"),
-        Remedy::Report(RestartObstacle::SeveralFail | RestartObstacle::UsesPrefill) => format!(
+        Remedy::Report(
+            RestartObstacle::SeveralFail | RestartObstacle::UsesPrefill | RestartObstacle::LastReplica,
+        ) => format!(
             "look at the answers with `helixflow model test {model}`, and try `helixflow model restart {model} --clear-cache`"
         ),
         Remedy::Report(RestartObstacle::RestartFailed | RestartObstacle::TooManyRestarts) => format!(

@@ -1,4 +1,4 @@
-//! Compares the time per token of a replica with that of the version's other replicas.
+//! Compares the time per token of a replica with that of the version's other replicas on the same kind of GPU.
 //!
 //! Every doubt favours the replica: one of its faster samples is compared with the others' typical ones, and only with those that had
 //! about as much work or more.
@@ -12,7 +12,7 @@ use super::CheckTimings;
 use super::watched::WatchedReplica;
 use crate::state::{ClusterState, ReplicaVerdict};
 
-/// The factor from which a replica is too slow. Another kind of GPU, or text that suits speculative decoding, stays below it.
+/// The factor from which a replica is too slow. Text that suits speculative decoding stays below it.
 const SLOW_FACTOR: u64 = 4;
 /// The factor below which it has recovered.
 const RECOVERED_FACTOR: u64 = 2;
@@ -110,7 +110,8 @@ fn slowdown(state: &ClusterState, replica: &WatchedReplica, siblings: &[&Watched
     let own = replica.pace.fast_sample()?;
 
     let is_reference = |other: &&&WatchedReplica| {
-        other.fence != replica.fence && other.convicted_at.is_none() && state.slowdown(other.fence).is_none()
+        let is_sound = other.convicted_at.is_none() && state.slowdown(other.fence).is_none();
+        is_sound && other.fence != replica.fence && other.gpu_kind == replica.gpu_kind
     };
     let references = siblings.iter().filter(is_reference).take(MAX_REFERENCES);
     let usual = median(references.filter_map(|other| other.pace.time_at(own)).collect())?;

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use helixflow_model::Fence;
+
 use super::CheckTimings;
-use super::watched::{RankCheck, Streak, WatchedReplica};
+use super::evidence::confirmed_failure;
+use super::watched::{Streak, WatchedReplica};
 use crate::state::{
     CHECK_ATTEMPTS, CheckFailure, ClusterState, Conviction, ModelKey, QuickCheck, Remedy, ReplicaVerdict,
-    RestartObstacle,
+    RestartObstacle, Symptom,
 };
 
 /// The replicas of one version.
@@ -16,14 +19,21 @@ pub(super) struct Siblings<'a> {
     /// The number of placed replicas, and of those with a conviction. Both include the ones that are restarting.
     placed: usize,
     convicted: usize,
+    /// The running replicas without a conviction, of all versions of the model.
+    sound: Vec<Fence>,
 }
 
 impl<'a> Siblings<'a> {
-    pub(super) fn new(state: &ClusterState, version: &ModelKey, watched: &'a [&'a WatchedReplica]) -> Self {
+    pub(super) fn new(
+        state: &ClusterState,
+        version: &ModelKey,
+        watched: &'a [&'a WatchedReplica],
+        sound: Vec<Fence>,
+    ) -> Self {
         let placed = || state.replicas().iter().filter(|(_, replica)| replica.model == *version);
         let convicted = placed().filter(|(id, _)| state.conviction(**id).is_some()).count();
 
-        Self { watched, placed: placed().count(), convicted }
+        Self { watched, placed: placed().count(), convicted, sound }
     }
 
     /// Whether so many fail, with `newly_convicted` more, that the cause is hardly in each of their engines. A few among many are not.
@@ -49,15 +59,9 @@ pub(super) fn verdict(
     timings: CheckTimings,
     now: Duration,
 ) -> Option<ReplicaVerdict> {
-    for (key, streak) in &replica.streaks {
-        if streak.last_pass.is_some() && !state.has_passed(&replica.version, key.check) {
-            return Some(ReplicaVerdict::Passes(key.check));
-        }
-    }
-
     let Some(conviction) = state.conviction(replica.fence.replica) else {
         let failure = confirmed_failure(state, replica)?;
-        let obstacle = obstacle(replica, siblings.fail_alike(1));
+        let obstacle = obstacle(replica, failure, siblings, 1);
         return Some(ReplicaVerdict::Fails(failure, obstacle.map_or(Remedy::ClearCaches, Remedy::Report)));
     };
 
@@ -75,23 +79,26 @@ pub(super) fn verdict(
     let has_waited = now.saturating_sub(replica.since) >= timings.comparison();
     let is_alone = has_waited || siblings.have_passed(conviction.failure.check, replica.since);
 
-    let remedy = next_remedy(state, replica, conviction, streak, siblings.fail_alike(0), is_alone)?;
+    let obstacle = obstacle(replica, conviction.failure, siblings, 0);
+    let remedy = next_remedy(state, replica, conviction, streak, obstacle, is_alone)?;
     Some(ReplicaVerdict::Fails(conviction.failure, remedy))
 }
 
-/// Returns a check that the version has passed, and the replica has failed often enough in a row.
-fn confirmed_failure(state: &ClusterState, replica: &WatchedReplica) -> Option<CheckFailure> {
-    replica.streaks.iter().find_map(|(&RankCheck { check, rank }, streak)| {
-        let is_confirmed = streak.failures >= CHECK_ATTEMPTS && state.has_passed(&replica.version, check);
-        streak.symptom.filter(|_| is_confirmed).map(|symptom| CheckFailure { check, rank, symptom })
-    })
-}
+/// Returns why a replica must keep its engine. `newly_convicted` is 1 if its conviction is not in the state yet.
+fn obstacle(
+    replica: &WatchedReplica,
+    failure: CheckFailure,
+    siblings: &Siblings<'_>,
+    newly_convicted: usize,
+) -> Option<RestartObstacle> {
+    let only_misses_calls = failure.check == QuickCheck::ToolCall && failure.symptom == Symptom::WrongAnswer;
 
-const fn obstacle(replica: &WatchedReplica, several_fail: bool) -> Option<RestartObstacle> {
     if replica.uses_prefill {
         Some(RestartObstacle::UsesPrefill)
-    } else if several_fail {
+    } else if siblings.fail_alike(newly_convicted) {
         Some(RestartObstacle::SeveralFail)
+    } else if only_misses_calls && siblings.sound.iter().all(|fence| *fence == replica.fence) {
+        Some(RestartObstacle::LastReplica)
     } else {
         None
     }
@@ -103,22 +110,22 @@ fn next_remedy(
     replica: &WatchedReplica,
     conviction: Conviction,
     streak: &Streak,
-    several_fail: bool,
+    obstacle: Option<RestartObstacle>,
     is_alone: bool,
 ) -> Option<Remedy> {
     let has_restart_left = state.has_restart_left(replica.fence.replica);
     let still_fails = streak.is_failing() && streak.failures >= CHECK_ATTEMPTS;
 
     match conviction.remedy {
-        Remedy::ClearCaches if several_fail => Some(Remedy::Report(RestartObstacle::SeveralFail)),
+        Remedy::ClearCaches if obstacle.is_some() => obstacle.map(Remedy::Report),
         Remedy::ClearCaches if !still_fails || !is_alone => None,
         Remedy::ClearCaches if has_restart_left => Some(Remedy::Restart),
         Remedy::ClearCaches => Some(Remedy::Report(RestartObstacle::TooManyRestarts)),
 
         // When an obstacle ends, the remedies begin again, since the last failure may be old by now.
-        Remedy::Report(RestartObstacle::SeveralFail | RestartObstacle::TooManyRestarts) => {
-            (streak.is_failing() && has_restart_left && !several_fail).then_some(Remedy::ClearCaches)
-        }
+        Remedy::Report(
+            RestartObstacle::SeveralFail | RestartObstacle::TooManyRestarts | RestartObstacle::LastReplica,
+        ) => (streak.is_failing() && has_restart_left && obstacle.is_none()).then_some(Remedy::ClearCaches),
 
         Remedy::Restart | Remedy::Report(RestartObstacle::RestartFailed | RestartObstacle::UsesPrefill) => {
             None

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use helixflow_model::{Epoch, Fence, ReplicaRole, RequestCounts, ShardReport};
 
+use super::evidence::FLUENT_ATTEMPTS;
 use super::pace::PaceHistory;
 use super::{CheckAttempt, CheckOutcome, CheckTimings};
 use crate::state::{CHECK_ATTEMPTS, CheckFailure, ClusterState, ModelKey, QuickCheck, Symptom};
@@ -30,8 +31,12 @@ pub(super) struct WatchedReplica {
     pub(super) version: ModelKey,
     pub(super) since: Duration,
     pub(super) convicted_at: Option<Epoch>,
+    /// Whether it gets the regular checks, and not only those for which a rollout waits.
+    pub(super) is_regular: bool,
     /// Whether other replicas compute its prompts, also those of its checks.
     pub(super) uses_prefill: bool,
+    /// The product name of its first GPU. All GPUs of a replica are of one kind.
+    pub(super) gpu_kind: Option<String>,
     counts: RequestCounts,
     is_busy: bool,
     pub(super) streaks: BTreeMap<RankCheck, Streak>,
@@ -45,7 +50,13 @@ pub(super) struct Streak {
     pub(super) passes: u8,
     /// The failures in a row. During a conviction they add up, so that a replica which fails every second time is decided too.
     pub(super) failures: u8,
+    /// Those of the failures that were repetitions or errors, and not fluent answers.
+    pub(super) clear_failures: u8,
+    /// Whether a pass has ever followed a fluent miss without any remedy.
+    pub(super) has_wavered: bool,
+    /// The symptom and the description of the last failure.
     pub(super) symptom: Option<Symptom>,
+    pub(super) detail: String,
     pub(super) last_pass: Option<Duration>,
     /// The inconclusive attempts in a row.
     inconclusive: u32,
@@ -65,6 +76,11 @@ impl Streak {
     pub(super) const fn is_failing(&self) -> bool {
         self.passes == 0 && self.failures > 0
     }
+
+    /// Whether further failures are needed before the present ones are evidence.
+    const fn needs_confirmation(&self) -> bool {
+        self.failures > 0 && self.clear_failures < CHECK_ATTEMPTS && self.failures < FLUENT_ATTEMPTS
+    }
 }
 
 /// Returns the number of clients' answers that hint at a broken engine.
@@ -72,8 +88,16 @@ const fn suspicious_answers(counts: RequestCounts) -> u64 {
     counts.failed.saturating_add(counts.repetitive).saturating_add(counts.broken_tool_calls)
 }
 
+fn gpu_kind(state: &ClusterState, shard: &ShardReport) -> Option<String> {
+    let head = state.replicas().get(&shard.fence.replica)?.head()?;
+    let gpus = &state.nodes().get(&head)?.inventory.gpus;
+
+    gpus.iter().find(|gpu| shard.gpus.contains(&gpu.id)).map(|gpu| gpu.name.clone())
+}
+
 impl WatchedReplica {
     pub(super) fn new(
+        state: &ClusterState,
         serial: u64,
         version: ModelKey,
         convicted_at: Option<Epoch>,
@@ -93,7 +117,9 @@ impl WatchedReplica {
             version,
             since: now,
             convicted_at,
+            is_regular: false,
             uses_prefill: shard.role == Some(ReplicaRole::DecodeOnly),
+            gpu_kind: gpu_kind(state, shard),
             counts: shard.requests,
             is_busy: false,
             streaks,
@@ -137,18 +163,26 @@ impl WatchedReplica {
         let waiting = self.streaks.iter().filter(|(_, streak)| !streak.is_running);
 
         waiting.filter_map(move |(check, streak)| {
+            let is_open = state.is_check_open(&self.version, check.check);
+            if !self.is_regular && !is_open {
+                return None;
+            }
             let Some(ended) = streak.last_attempt else { return Some((*check, self.since)) };
 
             // A model may be unable to pass a check, as one that knows no tools. Each engine then gets a single attempt.
-            let is_required = state.has_passed(&self.version, check.check);
+            let is_required = is_open || state.has_passed(&self.version, check.check);
             if streak.has_result() && !is_required {
                 return None;
             }
 
+            let timings = if is_open { timings.for_rollout() } else { timings };
             let pause = if streak.inconclusive > 0 {
                 // The node refuses every attempt for a model without a chat template.
                 let longest = if is_required { timings.interval } else { timings.idle() };
                 timings.suspicious().saturating_mul(streak.inconclusive).min(longest)
+            } else if is_open && (CHECK_ATTEMPTS..FLUENT_ATTEMPTS).contains(&streak.failures) {
+                // A canary without requests has no burst of load to wait out.
+                Duration::ZERO
             } else if self.convicted_at.is_none() && last_conviction.is_some_and(|since| ended < since) {
                 // A restart waits for the news that the other replicas are sound.
                 Duration::ZERO
@@ -172,14 +206,14 @@ impl WatchedReplica {
         if is_on_trial && (1..CHECK_ATTEMPTS).contains(&streak.passes) {
             return timings.confirmation();
         }
-        if is_on_trial && state.is_withdrawn(self.fence) {
+        if is_on_trial && state.is_under_repair(self.fence) {
             return timings.before_restart();
         }
         if self.convicted_at.is_some() {
             return timings.interval;
         }
 
-        if (1..CHECK_ATTEMPTS).contains(&streak.failures) {
+        if streak.needs_confirmation() {
             timings.confirmation()
         } else if suspicious_answers(self.counts) != suspicious_answers(streak.counts) {
             timings.suspicious()
@@ -190,7 +224,7 @@ impl WatchedReplica {
         }
     }
 
-    pub(super) fn start(&mut self, check: RankCheck) -> CheckAttempt {
+    pub(super) fn start(&mut self, state: &ClusterState, check: RankCheck) -> CheckAttempt {
         let streak = self.streaks.entry(check).or_default();
         streak.is_running = true;
         streak.counts = self.counts;
@@ -199,6 +233,8 @@ impl WatchedReplica {
             fence: self.fence,
             rank: check.rank,
             check: check.check,
+            question: if streak.is_failing() { streak.failures % CHECK_ATTEMPTS } else { 0 },
+            decides_version: state.is_check_open(&self.version, check.check),
             convicted_at: self.convicted_at,
             watch_serial: self.serial,
         }
@@ -220,13 +256,18 @@ impl WatchedReplica {
                 streak.passes = streak.passes.saturating_add(1);
                 streak.last_pass = Some(now);
                 if self.convicted_at.is_none() {
+                    streak.has_wavered |= streak.failures > streak.clear_failures;
                     streak.failures = 0;
+                    streak.clear_failures = 0;
                 }
             }
-            CheckOutcome::Failed(symptom) => {
+            CheckOutcome::Failed(symptom, detail) => {
                 streak.passes = 0;
                 streak.failures = streak.failures.saturating_add(1);
+                streak.clear_failures =
+                    streak.clear_failures.saturating_add((symptom != Symptom::WrongAnswer).into());
                 streak.symptom = Some(symptom);
+                streak.detail = detail;
             }
             CheckOutcome::Inconclusive => {}
         }

@@ -104,8 +104,7 @@ pub fn forecast(
         }
 
         for (id, replica) in state.replicas() {
-            let fence = Fence { replica: *id, generation: replica.generation };
-            inputs.ready.extend(replica.shards.iter().map(|shard| (fence, shard.node)));
+            inputs.ready.insert(Fence { replica: *id, generation: replica.generation });
         }
     }
 
@@ -123,7 +122,7 @@ fn health(
         let is_ready = inputs.is_serving(*id, replica);
         health.placed += 1;
         health.ready += u32::from(is_ready);
-        health.starting += u32::from(!is_ready && inputs.has_reported(replica));
+        health.starting += u32::from(!is_ready && !inputs.is_in_doubt(*id, replica));
     }
 
     versions

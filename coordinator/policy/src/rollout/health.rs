@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{
-    Fence, ModelId, NodeId, NodeReport, PoolRole, ReplicaRole, RequestCounts, ShardPhase, ShardReport,
-};
+use helixflow_model::{Fence, ModelId, NodeId, NodeReport, PoolRole, RequestCounts, ShardPhase, ShardReport};
 
 use crate::placement::PlacementInputs;
 use crate::state::{ClusterState, ModelKey};
@@ -17,7 +15,7 @@ pub(super) struct VersionHealth {
     pub(super) ready: u32,
     /// The replicas that are fetching or loading their weights.
     pub(super) starting: u32,
-    /// The replicas on nodes that are silent, and may still return.
+    /// The replicas that are silent or interrupted, and may still return.
     pub(super) unknown: u32,
     /// The node and the error of a failed replica.
     pub(super) failure: Option<String>,
@@ -93,24 +91,14 @@ impl RequestHistory {
             }
 
             let pool = prefill_shards(state, &replica.model, reports);
-            let place = |node| reports(node).map(|report| (&report.region, &report.zone));
-            let lacks_prefill = |(node, shard): &(NodeId, &ShardReport)| {
-                let serves = |(other, prefill): &(NodeId, &ShardReport)| {
-                    prefill.phase == ShardPhase::Ready && place(*other) == place(*node)
-                };
-                shard.role == Some(ReplicaRole::DecodeOnly) && !pool.iter().any(serves)
-            };
-
             if let Some((node, shard)) = pool.iter().find(|(_, shard)| shard.phase == ShardPhase::Failed) {
                 health.failure = Some(format!("in its prefill replica on {node}: {}", shard.detail));
             }
 
             match shards.iter().find(|(_, shard)| shard.phase == ShardPhase::Failed) {
                 Some((node, shard)) => health.failure = Some(format!("on {node}: {}", shard.detail)),
-                None if !observed.has_reported(replica) => health.unknown += 1,
-                None if observed.is_serving(*id, replica) && !shards.iter().any(lacks_prefill) => {
-                    health.ready += 1;
-                }
+                None if observed.is_in_doubt(*id, replica) => health.unknown += 1,
+                None if observed.is_serving(*id, replica) => health.ready += 1,
                 None => health.starting += 1,
             }
 

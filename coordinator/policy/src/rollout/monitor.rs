@@ -71,7 +71,8 @@ impl RolloutMonitor {
             let versions = observation.history.observe(state, name, observed, &reports);
             let current = versions.get(&deployment.version).cloned().unwrap_or_default();
 
-            let awaits_checks = Comparison::new(deployment, &versions).awaits_checks(state, name);
+            let age = now.saturating_sub(observation.began);
+            let awaits_checks = Comparison::new(deployment, &versions).awaits_checks(state, name, age);
             let is_canary_starting =
                 phase == Some(RolloutPhase::Canary) && (current.ready == 0 || awaits_checks);
             if std::mem::replace(&mut observation.phase, phase) != phase || is_canary_starting {
@@ -79,15 +80,13 @@ impl RolloutMonitor {
             }
 
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
-            let age = now.saturating_sub(observation.began);
             let inputs = RolloutInputs {
                 versions,
                 parts: prefill::judge(state, &key, observed, plan, &reports).max(adapters.judge(name)),
                 is_blocked: is_blocked(plan, name, deployment),
                 lacks_successor: lacks_successor(plan, &key),
                 awaits_checks,
-                has_open_checks: deployment.is_unproven()
-                    && state.due_checks_of(name).any(|due| due.version == key),
+                has_open_checks: state.has_open_checks(&key),
                 elapsed: now.saturating_sub(observation.since),
                 age,
                 tracing_for: now.saturating_sub(observation.suspected),

@@ -1,6 +1,6 @@
 //! Judges the new version of a rollout by what agents get from it: its quick checks, its tool calls and its speed.
 //!
-//! The tests are repeated in every round of a rollout, so their thresholds are far stricter than those of a single test.
+//! The statistical tests are repeated in every round of a rollout, so their thresholds are far stricter than those of a single test.
 #![expect(clippy::cast_precision_loss, reason = "the counts are far below 2^53")]
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use helixflow_model::{ModelId, RequestCounts};
 
 use super::health::VersionHealth;
 use super::verdict::fails_mostly;
-use crate::state::{ClusterState, Deployment, DueCheck, RolloutPhase};
+use crate::state::{ClusterState, Deployment, ModelKey, Rejection, RolloutPhase};
 
 /// Fewer broken tool calls prove nothing.
 const MIN_BROKEN: u64 = 5;
@@ -24,6 +24,8 @@ const CLEAR_Z: f64 = 4.0;
 const ENOUGH_ANSWERS: u64 = 20;
 /// The longest wait for enough answers. Agents' answers take minutes.
 const MAX_OBSERVATION: Duration = Duration::from_secs(600);
+/// The longest time for which a canary waits for the old version's checks, which is the time limit of one attempt.
+const MAX_BASELINE_HOLD: Duration = Duration::from_secs(120);
 
 /// The two sides of a rollout.
 pub(super) struct Comparison<'a> {
@@ -52,32 +54,39 @@ impl<'a> Comparison<'a> {
             && self.old_answers()
     }
 
-    /// Returns how the new version is worse than the old one, if it clearly is.
+    /// Returns how the new version's answers to clients are worse than those of the old one, if they clearly are.
     pub(super) fn regression(&self) -> Option<String> {
         if !self.deployment.is_unproven() {
             return None;
         }
-        self.deployment.failed_check().or_else(|| self.broken_calls()).or_else(|| self.slowdown())
+        self.broken_calls().or_else(|| self.slowdown())
     }
 
-    /// Whether the canary must get no requests of clients yet.
-    pub(super) fn awaits_checks(&self, state: &ClusterState, name: &ModelId) -> bool {
-        self.is_binding()
-            && self.is_canary()
-            && state.due_checks_of(name).any(|due| self.is_new(&due) || self.can_run(&due))
+    /// Describes a check that the new version fails, although the old one has passed it.
+    pub(super) fn failed_check(&self, state: &ClusterState, name: &ModelId) -> Option<String> {
+        let Rejection { check, detail } = state.rejection(&self.new_version(name))?;
+        Some(format!("failed the {check}, which the version before it passed: {detail}"))
     }
 
-    /// Whether an old version that could answer has a check without any result.
+    /// Whether the canary must get no requests of clients yet. `age` is the time for which this leader has observed the rollout.
+    pub(super) fn awaits_checks(&self, state: &ClusterState, name: &ModelId, age: Duration) -> bool {
+        let awaits_baseline = age < MAX_BASELINE_HOLD && self.lacks_baseline(state, name);
+
+        self.is_canary()
+            && self.old_answers()
+            && (awaits_baseline || state.has_open_checks(&self.new_version(name)))
+    }
+
+    /// Whether the old version could answer a check of which nobody knows yet whether it passes it.
     pub(super) fn lacks_baseline(&self, state: &ClusterState, name: &ModelId) -> bool {
-        state.due_checks_of(name).any(|due| due.attempt == 0 && !self.is_new(&due) && self.can_run(&due))
+        self.deployment.baseline().is_some_and(|version| {
+            let can_answer = self.versions.get(version).is_some_and(|health| health.ready > 0);
+            can_answer && state.has_open_checks(&ModelKey { id: name.clone(), version: version.to_owned() })
+        })
     }
 
-    fn is_new(&self, due: &DueCheck) -> bool {
-        due.version.version == self.deployment.version
-    }
-
-    fn can_run(&self, due: &DueCheck) -> bool {
-        self.versions.get(&due.version.version).is_some_and(|health| health.ready > 0)
+    fn new_version(&self, name: &ModelId) -> ModelKey {
+        ModelKey { id: name.clone(), version: self.deployment.version.clone() }
     }
 
     /// Whether the canary has had too few answers for a verdict, while more are to be expected.

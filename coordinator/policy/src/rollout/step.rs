@@ -73,6 +73,7 @@ pub(super) fn next_step(state: &ClusterState, name: &ModelId, inputs: &RolloutIn
     let comparison = Comparison::new(deployment, &inputs.versions);
     let regression = comparison.regression();
     let describe = |defect: String| bounded(format!("version {} {defect}", deployment.version));
+    let defect = comparison.failed_check(state, name).or(defect);
     let defect = defect.or_else(|| regression.clone().filter(|_| comparison.is_binding()));
     if let Some(defect) = defect.filter(|_| can_return) {
         return Some(Command::RollBack { name: name.clone(), expected, reason: Some(describe(defect)) });
@@ -135,12 +136,16 @@ fn next_phase(
     let is_complete = new.ready >= size;
     let is_drained = elapsed >= MAX_DRAIN || (elapsed >= MIN_DRAIN && old.open == 0 && old.unknown == 0);
 
+    let lacks_checks = inputs.awaits_checks || inputs.has_open_checks;
+
     // Old replicas that do not serve need no protection.
     let is_alone = old.serving() == 0;
     Some(match phase {
         _ if deployment.paused_at().is_some() => RolloutPhase::Canary,
         // A model that stops without a verdict gets one when it next starts.
-        _ if size == 0 && deployment.is_unproven() && (new.ready == 0 || is_doubtful) => RolloutPhase::Canary,
+        _ if size == 0 && deployment.is_unproven() && (new.ready == 0 || is_doubtful || lacks_checks) => {
+            RolloutPhase::Canary
+        }
         _ if size == 0 => return None,
         RolloutPhase::Draining if (new.serving() == 0 || is_halted || keeps_old) && !is_alone => {
             RolloutPhase::Replacing

@@ -1,33 +1,23 @@
-//! Replica readiness, according to the replicated state and the reports of the replica's nodes.
+//! Sorts replicas for the routing table by their statuses, and finds those that take only the next turns of their conversations.
 //!
-//! A node that reports a later epoch than this state is right, so a gateway that lags behind the log or is cut off from it
-//! keeps working. Reports do not contain layers yet, so a replica that is known from a report alone is assumed to be whole.
 //! For a replica on several nodes, the load of the first one counts, and the GPUs of all.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::BTreeMap;
 
-use helixflow_model::{Epoch, Fence, GpuReport, NodeId, RegionStatus, ReplicaId, ShardPhase, ShardReport};
+use helixflow_model::{GpuReport, NodeId, RegionStatus, ShardPhase, ShardReport};
 
-use super::{
-    TimedReport,
-    candidate::PriorityTier,
-    heat::{gpus, tier},
-};
+use super::{TimedReport, candidate::PriorityTier, heat::gpus};
+use crate::health::{Condition, MAX_AGE_OF_LOST, Phase, ReplicaStatus, ReportedShard};
 use crate::state::{ClusterState, MoveReason, Node, NodeHealth, Replica};
 
-/// A lost node is used only while its reports are younger than this: it may be cut off from the leader but not from this
-/// gateway. The node of a crashed machine would cost each request a failed call.
-const MAX_AGE_OF_LOST: Duration = Duration::from_secs(3);
-
-/// The availability of a replica.
+/// The place of a replica in the routing table.
 pub(super) enum ReplicaAvailability<'a> {
     Ready(Ready<'a>),
     /// The replica runs, but has failed its checks.
     Withdrawn(Ready<'a>),
     Loading,
+    /// It runs, but has no prefill replica.
+    AwaitsPrefill,
     Draining,
     /// One of its GPUs is quarantined. It gets no requests, even if no other replica can answer.
     Quarantined,
@@ -37,7 +27,7 @@ pub(super) enum ReplicaAvailability<'a> {
     Unavailable,
 }
 
-/// A replica that is ready according to its node.
+/// A replica that can be called.
 pub(super) struct Ready<'a> {
     pub(super) node: &'a TimedReport,
     pub(super) replica: &'a ShardReport,
@@ -47,35 +37,53 @@ pub(super) struct Ready<'a> {
 }
 
 impl<'a> Ready<'a> {
+    fn of(status: &ReplicaStatus<'a>) -> Option<Self> {
+        let (head, others) = status.shards.split_first()?;
+        let further_gpus = others.iter().flat_map(|shard| shard.gpus()).collect();
+
+        Some(Self { node: head.node, replica: head.shard, tier: status.tier(), further_gpus })
+    }
+
     pub(super) fn gpus(&self) -> impl Iterator<Item = &'a GpuReport> {
         gpus(&self.node.report, self.replica).chain(self.further_gpus.iter().copied())
     }
 }
 
-/// The availability of a replica in the state, according to the reports of its shards.
-pub(super) fn availability<'a>(
-    state: &ClusterState,
-    reports: &'a BTreeMap<NodeId, TimedReport>,
-    id: ReplicaId,
-    replica: &Replica,
-) -> ReplicaAvailability<'a> {
-    let is_gone = |node: NodeId| {
-        state.is_node_lost(node) && reports.get(&node).is_none_or(|timed| timed.age > MAX_AGE_OF_LOST)
-    };
-    if replica.shards.iter().any(|shard| is_gone(shard.node)) {
-        return ReplicaAvailability::Unavailable;
+/// Returns the place of a replica in the routing table.
+pub(super) fn availability<'a>(status: &ReplicaStatus<'a>) -> ReplicaAvailability<'a> {
+    if status.is_routable() {
+        return Ready::of(status).map_or(ReplicaAvailability::Loading, ReplicaAvailability::Ready);
     }
 
-    last_reported(state, reports, id, replica)
+    // The first condition that explains the replica's absence decides which error a client gets.
+    let is_running = status.reported_phase == Phase::Running;
+    let explain = |condition: &Condition<'a>| match *condition {
+        Condition::NodeLost(_) => Some(ReplicaAvailability::Unavailable),
+        Condition::EngineFailed { error, .. } => Some(ReplicaAvailability::Failed(error)),
+        _ if !is_running => None,
+        Condition::MemberSilent => Some(ReplicaAvailability::Unavailable),
+        Condition::GpuQuarantined(_) => Some(ReplicaAvailability::Quarantined),
+        Condition::ScalingDown => Some(ReplicaAvailability::Draining),
+        Condition::VersionRejected(_) | Condition::ChecksFailed { is_withdrawn: true, .. } => {
+            Ready::of(status).map(ReplicaAvailability::Withdrawn)
+        }
+        Condition::PrefillMissing => Some(ReplicaAvailability::AwaitsPrefill),
+        _ => None,
+    };
+
+    match status.conditions.iter().find_map(explain) {
+        Some(availability) => availability,
+        None if status.reported_phase == Phase::Stopping => ReplicaAvailability::Draining,
+        None => ReplicaAvailability::Loading,
+    }
 }
 
 /// Returns a replica that was ready when the coordinators of its region fell silent. Nobody hears its nodes then, but they may well run,
 /// and be within reach.
 pub(super) fn unwatched<'a>(
     state: &ClusterState,
-    reports: &'a BTreeMap<NodeId, TimedReport>,
-    id: ReplicaId,
     replica: &Replica,
+    status: &ReplicaStatus<'a>,
 ) -> Option<Ready<'a>> {
     let is_unwatched = |node: &Node| {
         let region = state.region(&node.region);
@@ -85,93 +93,38 @@ pub(super) fn unwatched<'a>(
         return None;
     }
 
-    match last_reported(state, reports, id, replica) {
-        ReplicaAvailability::Ready(ready) => Some(Ready { tier: PriorityTier::LastResort, ..ready }),
-        _ => None,
-    }
+    let was_ready = status.is_warm() && !status.conditions.contains(&Condition::MemberSilent);
+    let ready = Ready::of(status).filter(|_| was_ready)?;
+    Some(Ready { tier: PriorityTier::LastResort, ..ready })
 }
 
-/// The availability of a replica according to the latest reports, however old they are.
-fn last_reported<'a>(
-    state: &ClusterState,
-    reports: &'a BTreeMap<NodeId, TimedReport>,
-    id: ReplicaId,
-    replica: &Replica,
-) -> ReplicaAvailability<'a> {
-    let mut draining = false;
-    let mut loading = false;
-    let mut head = None;
-    let mut further_gpus = Vec::new();
-    for shard in &replica.shards {
-        let node = reports.get(&shard.node);
-        let fence = Fence { replica: id, generation: replica.generation };
-        let reported = node.and_then(|node| Some((node, find_shard(node, fence, state.epoch())?)));
-        let Some((node, shard)) = reported else {
-            loading = true;
-            continue;
-        };
-
-        match shard.phase {
-            ShardPhase::Ready if head.is_none() => head = Some((node, shard)),
-            ShardPhase::Ready => further_gpus.extend(gpus(&node.report, shard)),
-            ShardPhase::Fetching | ShardPhase::Loading => loading = true,
-            ShardPhase::Draining => draining = true,
-            ShardPhase::Failed => return ReplicaAvailability::Failed(&shard.detail),
-        }
-    }
-
-    match head {
-        _ if draining => ReplicaAvailability::Draining,
-        Some((node, shard)) if !loading && !shard.is_follower() => ready(node, shard, further_gpus),
-        _ => ReplicaAvailability::Loading,
-    }
-}
-
-/// A node's shard of a replica: at the generation of the state, or at a later one that the state does not contain yet.
-fn find_shard(node: &TimedReport, fence: Fence, epoch: Epoch) -> Option<&ShardReport> {
-    node.report.replicas.iter().find(|shard| {
-        shard.fence == fence
-            || (shard.fence.replica == fence.replica
-                && shard.fence.generation > fence.generation
-                && shard.epoch > epoch)
-    })
-}
-
-/// The reported replicas that are newer than this state.
-pub(super) fn unknown_replicas<'a>(
-    state: &ClusterState,
-    reports: &'a BTreeMap<NodeId, TimedReport>,
-    known: &BTreeSet<ReplicaId>,
-) -> impl Iterator<Item = (&'a TimedReport, &'a ShardReport)> {
-    reports.values().flat_map(|node| node.report.replicas.iter().map(move |replica| (node, replica))).filter(
-        |(_, replica)| {
-            replica.epoch > state.epoch() && !replica.is_follower() && !known.contains(&replica.fence.replica)
-        },
-    )
-}
-
-/// Returns the replicas that are to stop, and take the next turns of their conversations meanwhile.
+/// Returns the replicas that are to stop, and take the next turns of their conversations meanwhile. The state may no longer contain them.
 pub(super) fn stopping_replicas<'a>(
     state: &ClusterState,
     reports: &'a BTreeMap<NodeId, TimedReport>,
 ) -> impl Iterator<Item = Ready<'a>> {
-    let shards =
-        || reports.values().flat_map(|node| node.report.replicas.iter().map(move |shard| (node, shard)));
-    shards().filter(|(node, shard)| is_stopping(state, node, shard)).filter_map(move |(node, replica)| {
-        let members: Vec<_> = match replica.rank {
-            Some(_) => {
-                shards().filter(|(_, other)| other.fence == replica.fence && other.is_follower()).collect()
-            }
-            None => Vec::new(),
+    let reported = || {
+        let of_node = |node: &'a TimedReport| {
+            node.report.replicas.iter().map(move |shard| ReportedShard { node, shard })
         };
+        reports.values().flat_map(of_node)
+    };
 
-        let is_awaited =
-            members.iter().chain([&(node, replica)]).any(|(node, shard)| is_awaited(node, shard));
-        let further_gpus = members.iter().flat_map(|(node, shard)| gpus(&node.report, shard)).collect();
-        match ready(node, replica, further_gpus) {
-            ReplicaAvailability::Ready(ready) if !is_awaited => Some(ready),
-            _ => None,
+    reported().filter(|head| is_stopping(state, head.node, head.shard)).filter_map(move |head| {
+        let ShardReport { fence, model, version, rank, .. } = head.shard;
+
+        let mut shards = vec![head];
+        if rank.is_some() {
+            shards
+                .extend(reported().filter(|other| other.shard.fence == *fence && other.shard.is_follower()));
         }
+        if shards.iter().any(|member| is_awaited(member.node, member.shard)) {
+            return None;
+        }
+
+        let size = shards.len();
+        let status = ReplicaStatus::of_reports(*fence, model, version, shards, size);
+        Ready::of(&status).filter(|_| status.blocking_condition().is_none())
     })
 }
 
@@ -210,31 +163,4 @@ fn is_awaited(node: &TimedReport, shard: &ShardReport) -> bool {
             && matches!(other.phase, ShardPhase::Fetching | ShardPhase::Loading)
             && other.gpus.iter().any(|gpu| shard.gpus.contains(gpu))
     })
-}
-
-/// The availability of a replica according to its node alone.
-pub(super) fn reported_availability<'a>(
-    node: &'a TimedReport,
-    replica: &'a ShardReport,
-) -> ReplicaAvailability<'a> {
-    match replica.phase {
-        ShardPhase::Ready => ready(node, replica, Vec::new()),
-        ShardPhase::Fetching | ShardPhase::Loading => ReplicaAvailability::Loading,
-        ShardPhase::Draining => ReplicaAvailability::Draining,
-        ShardPhase::Failed => ReplicaAvailability::Failed(&replica.detail),
-    }
-}
-
-fn ready<'a>(
-    node: &'a TimedReport,
-    replica: &'a ShardReport,
-    further_gpus: Vec<&'a GpuReport>,
-) -> ReplicaAvailability<'a> {
-    if replica.awaits_member {
-        return ReplicaAvailability::Unavailable;
-    }
-
-    let ready = Ready { node, replica, tier: PriorityTier::Open, further_gpus };
-    tier(ready.gpus())
-        .map_or(ReplicaAvailability::Quarantined, |tier| ReplicaAvailability::Ready(Ready { tier, ..ready }))
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use helixflow_model::{ModelId, NodeId, Region, ReplicaId, ShardPhase};
 
-use super::availability::{ReplicaAvailability, availability};
+use super::availability::ReplicaAvailability;
 use super::{RoutingTable, TimedReport};
 use crate::state::{ClusterState, Replica};
 
@@ -44,6 +44,23 @@ pub enum Outlook {
     Soon,
     /// When its start has ended, in about this time.
     After(Duration),
+}
+
+/// Why a replica that may return takes no requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Absence {
+    Silent,
+    Starting,
+}
+
+impl Absence {
+    pub(super) const fn of(availability: &ReplicaAvailability<'_>) -> Option<Self> {
+        match availability {
+            ReplicaAvailability::Unavailable => Some(Self::Silent),
+            ReplicaAvailability::Loading => Some(Self::Starting),
+            _ => None,
+        }
+    }
 }
 
 /// A replica that takes no requests now, and is expected to.
@@ -88,12 +105,13 @@ impl GapMemory {
             self.last_ready.insert(candidate.fence.replica, LastReady { at, start_time });
         }
 
-        for (id, replica) in state.replicas().iter().filter(|(id, _)| !ready.contains(id)) {
+        for (id, absence) in table.absent.iter().filter(|(id, _)| !ready.contains(id)) {
+            let Some(replica) = state.replicas().get(id) else { continue };
+
             let last_ready = self.last_ready.get(id).copied();
-            let outlook = match availability(state, reports, *id, replica) {
-                ReplicaAvailability::Unavailable => last_ready.map(|_| Outlook::Soon),
-                ReplicaAvailability::Loading => start_outlook(state, reports, *id, replica, last_ready),
-                _ => None,
+            let outlook = match absence {
+                Absence::Silent => last_ready.map(|_| Outlook::Soon),
+                Absence::Starting => start_outlook(state, reports, *id, replica, last_ready),
             };
 
             let head = replica.head().and_then(|head| state.nodes().get(&head));

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use helixflow_model::{Band, GpuReport, NodeReport, SchedulingState, ShardReport};
+use helixflow_model::{Band, GpuReport, NodeReport, ShardReport};
 
-use super::{PERMILLE, candidate::PriorityTier, estimate::blend};
+use super::{PERMILLE, estimate::blend};
 
 /// The headroom below which heat has a penalty, in thousandths of a degree. It is more than the errors of forecast and sensor
 /// together (about 5 °C), and less than a healthy GPU keeps at full load in a cool aisle (15 °C and more), so that heat
@@ -27,19 +27,6 @@ pub(super) fn gpus<'a>(
     replica: &'a ShardReport,
 ) -> impl Iterator<Item = &'a GpuReport> {
     replica.gpus.iter().filter_map(|id| report.gpus.iter().find(|gpu| gpu.info.gpu == *id))
-}
-
-/// The tier of a replica on these GPUs; `None` if one of them is quarantined.
-pub(super) fn tier<'a>(gpus: impl Iterator<Item = &'a GpuReport>) -> Option<PriorityTier> {
-    let tier = |gpu: &GpuReport| match (gpu.assessment.scheduling, gpu.assessment.band) {
-        (SchedulingState::Quarantined, _) => None,
-        (_, Band::Critical) => Some(PriorityTier::LastResort),
-        (SchedulingState::Draining, _) => Some(PriorityTier::Spare),
-        (SchedulingState::Active | SchedulingState::Probation | SchedulingState::Cordoned, _) => {
-            Some(PriorityTier::Open)
-        }
-    };
-    gpus.map(tier).try_fold(PriorityTier::Open, |worst, tier| Some(worst.max(tier?)))
 }
 
 /// The speed that the slowest GPU expects to sustain, in thousandths of its speed at the highest clock.

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! table         joins state and reports; sorts the candidates by tier, then by region
-//! availability  whether one replica can answer
-//! heat          what its GPUs add: a tier, a speed, and a penalty for the heat to come
+//! availability  the place of one replica, according to its status
+//! heat          what its GPUs add: a speed, and a penalty for the heat to come
 //! curve         how batch size affects the time per token, fitted over all replicas of a version
 //! estimate      the expected completion time of a request, from all of these and the age of the reports
 //! pick          draws a few candidates of the best tier and picks the fastest

@@ -12,26 +12,23 @@ use std::{
 };
 
 use helixflow_model::{
-    CacheReport, DataRank, Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ReplicaRole,
-    ShardPhase, decode_model_id,
+    CacheReport, DataRank, Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase,
 };
 
 use super::{
     Candidate, InFlight, PERMILLE, PriorityTier, TimedReport,
-    availability::{
-        Ready, ReplicaAvailability, availability, reported_availability, stopping_replicas, unknown_replicas,
-        unwatched,
-    },
+    availability::{Ready, ReplicaAvailability, availability, stopping_replicas, unwatched},
     cache_state::FleetCaches,
     candidate::DrainState,
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
-    gaps::AwaitedReplica,
+    gaps::{Absence, AwaitedReplica},
     handover::VersionStage,
     heat::{penalty, speed, weighted_penalty},
     pool::TierPool,
 };
+use crate::health::{Observations, ReplicaStatuses};
 use crate::state::{ClusterState, ModelKey, Traffic};
 
 /// The failure of a replica that is out of the routing for failed checks, as clients learn of it.
@@ -49,6 +46,8 @@ pub struct RoutingTable {
     further_power: BTreeMap<ReplicaId, u64>,
     /// The regions that get only a share of their requests yet, in percent.
     pub(super) returning: BTreeMap<Region, u8>,
+    /// The replicas of the state that are silent or starting.
+    pub(super) absent: Vec<(ReplicaId, Absence)>,
     /// The replicas of each model that are silent or starting, and are expected to serve.
     pub(super) awaited: BTreeMap<ModelId, Vec<AwaitedReplica>>,
     /// The age of the newest report of any node.
@@ -116,39 +115,26 @@ impl RoutingTable {
         reports: &BTreeMap<NodeId, TimedReport>,
         own: impl Fn(DataRank, Duration) -> u32,
     ) -> Self {
+        let statuses = ReplicaStatuses::derive(state, Observations::of_reports(reports));
+
         let mut in_state: BTreeMap<&ModelKey, Draft<'_>> =
             state.pools().map(|pool| (pool.key, Draft::of(state, pool.key))).collect();
-        let mut known = BTreeSet::new();
-        for (id, replica) in state.replicas() {
-            let availability = match availability(state, reports, *id, replica) {
-                ReplicaAvailability::Ready(_) if state.is_scaling_away(&replica.model.id, *id) => {
-                    ReplicaAvailability::Draining
-                }
-                ReplicaAvailability::Ready(ready) if state.is_withdrawn(ready.replica.fence) => {
-                    ReplicaAvailability::Withdrawn(ready)
-                }
-                ReplicaAvailability::Ready(mut ready) if state.slowdown(ready.replica.fence).is_some() => {
-                    ready.tier = ready.tier.max(PriorityTier::Spare);
-                    ReplicaAvailability::Ready(ready)
-                }
-                other => other,
-            };
+        let mut absent = Vec::new();
+        for (replica, status) in state.replicas().values().zip(statuses.placed()) {
+            let availability = availability(status);
+            absent.extend(Absence::of(&availability).map(|absence| (status.fence.replica, absence)));
             in_state.entry(&replica.model).or_default().add(availability);
-            known.insert(*id);
         }
 
         let mut drafts: BTreeMap<ModelKey, Draft<'_>> =
             in_state.into_iter().map(|(key, draft)| (key.clone(), draft)).collect();
-        for (node, replica) in unknown_replicas(state, reports, &known) {
-            let key = ModelKey { id: replica.model.clone(), version: replica.version.clone() };
-            drafts
-                .entry(key)
-                .or_insert_with(|| Draft::unknown(replica.epoch))
-                .add(reported_availability(node, replica));
+        for status in statuses.newer_than_state() {
+            let key = ModelKey { id: status.pool.clone(), version: status.version.to_owned() };
+            let added = status.head().map_or_else(|| state.epoch(), |head| head.shard.epoch);
+            drafts.entry(key).or_insert_with(|| Draft::unknown(added)).add(availability(status));
         }
 
-        add_unwatched(state, reports, &mut drafts);
-        wait_for_prefill(&mut drafts);
+        add_unwatched(state, &statuses, &mut drafts);
         for ready in stopping_replicas(state, reports) {
             let key = ModelKey { id: ready.replica.model.clone(), version: ready.replica.version.clone() };
             if let Some(draft) = drafts.get_mut(&key) {
@@ -164,6 +150,7 @@ impl RoutingTable {
             draining: draining.collect(),
             further_power: further_power(state, reports),
             returning: BTreeMap::new(),
+            absent,
             awaited: BTreeMap::new(),
             newest_report: reports.values().map(|timed| timed.age).min(),
         }
@@ -281,7 +268,7 @@ impl RoutingTable {
 /// replica instead.
 fn add_unwatched<'a>(
     state: &ClusterState,
-    reports: &'a BTreeMap<NodeId, TimedReport>,
+    statuses: &ReplicaStatuses<'a>,
     drafts: &mut BTreeMap<ModelKey, Draft<'a>>,
 ) {
     if state.unhealthy_regions().next().is_none() {
@@ -291,34 +278,14 @@ fn add_unwatched<'a>(
     let served = drafts.iter().filter(|(_, draft)| !draft.ready.is_empty());
     let served: BTreeSet<ModelId> = served.map(|(key, _)| key.id.clone()).collect();
 
-    for (id, replica) in state.replicas() {
+    for (replica, status) in state.replicas().values().zip(statuses.placed()) {
         let model = &replica.model.id;
         if !served.contains(model)
             && state.autoscaling(model).is_none()
             && let Some(draft) = drafts.get_mut(&replica.model)
         {
-            draft.ready.extend(unwatched(state, reports, *id, replica));
+            draft.ready.extend(unwatched(state, replica, status));
         }
-    }
-}
-
-/// Counts a replica that cannot compute prompts as loading until its zone has a prefill replica of its version.
-fn wait_for_prefill<'a>(drafts: &mut BTreeMap<ModelKey, Draft<'a>>) {
-    let place =
-        |ready: &Ready<'a>| (&ready.replica.version, &ready.node.report.region, &ready.node.report.zone);
-    let prefill = drafts
-        .values()
-        .flat_map(|draft| &draft.ready)
-        .filter(|ready| ready.replica.role == Some(ReplicaRole::Prefill));
-
-    let served: BTreeSet<_> =
-        prefill.filter_map(|ready| Some((decode_model_id(&ready.replica.model)?, place(ready)))).collect();
-    for (key, draft) in drafts {
-        let waits = |ready: &mut Ready<'a>| {
-            ready.replica.role == Some(ReplicaRole::DecodeOnly)
-                && !served.contains(&(key.id.clone(), place(ready)))
-        };
-        draft.loading += draft.ready.extract_if(.., waits).count();
     }
 }
 
@@ -361,7 +328,7 @@ impl<'a> Draft<'a> {
     fn add(&mut self, availability: ReplicaAvailability<'a>) {
         match availability {
             ReplicaAvailability::Ready(ready) => self.ready.push(ready),
-            ReplicaAvailability::Loading => self.loading += 1,
+            ReplicaAvailability::Loading | ReplicaAvailability::AwaitsPrefill => self.loading += 1,
             ReplicaAvailability::Draining => self.draining += 1,
             ReplicaAvailability::Quarantined => self.quarantined += 1,
             ReplicaAvailability::Failed(why) => {

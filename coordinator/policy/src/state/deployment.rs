@@ -84,6 +84,9 @@ pub struct Rollout {
     /// Whether the last old replica may stop before its successor is ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allows_downtime: bool,
+    /// Whether the new version may serve even if it fails the quick checks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_checks: bool,
 }
 
 /// The phases of a rollout, in their order.
@@ -121,6 +124,9 @@ pub struct ChangeOptions {
     pub engine_check: Option<VersionCheck>,
     /// Whether the rollout may stop the last old replica before its successor is ready.
     pub allows_downtime: bool,
+    /// Whether the new version may serve even if it fails the quick checks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skips_checks: bool,
     /// Whether a rollout that a crash has halted goes on.
     pub resumes: bool,
     /// Compare and set for an implied deployment, which records no changes: its version and its replicas.
@@ -160,7 +166,7 @@ pub struct RolloutStep {
 
 impl Rollout {
     pub(super) const fn new(phase: RolloutPhase, old_replicas: u32, is_rollback: bool) -> Self {
-        Self { phase, old_replicas, is_rollback, allows_downtime: false }
+        Self { phase, old_replicas, is_rollback, allows_downtime: false, skips_checks: false }
     }
 }
 

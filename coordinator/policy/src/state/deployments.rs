@@ -108,14 +108,21 @@ impl ClusterState {
 
             if (&before.spec, &before.version) == (&next.spec, &next.version) {
                 if before.changed > Epoch(0) {
-                    allow_downtime(&mut before, options);
+                    grant_permissions(&mut before, options);
                     self.deployments.insert_mut(name.clone(), Deployment { rollback_reason: None, ..before });
                 }
                 return Ok(());
             }
 
+            // An earlier attempt at the version must not judge this one.
+            if before.version != next.version {
+                self.verdicts
+                    .failed
+                    .remove_mut(&ModelKey { id: name.clone(), version: next.version.clone() });
+            }
+
             self.continue_from(before, &mut next);
-            allow_downtime(&mut next, options);
+            grant_permissions(&mut next, options);
         }
 
         self.put_deployment(name, next)
@@ -412,10 +419,11 @@ fn is_as_expected(present: Option<&Deployment>, expected: Epoch, options: &Chang
         && (options.expected_implied.is_none() || options.expected_implied == version_and_size)
 }
 
-/// The permission is a part of the rollout, and so ends with it.
-fn allow_downtime(deployment: &mut Deployment, options: &ChangeOptions) {
+/// The permissions are a part of the rollout, and so end with it.
+fn grant_permissions(deployment: &mut Deployment, options: &ChangeOptions) {
     if let Some(rollout) = &mut deployment.rollout {
         rollout.allows_downtime |= options.allows_downtime;
+        rollout.skips_checks |= options.skips_checks;
     }
 }
 

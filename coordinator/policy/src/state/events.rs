@@ -139,7 +139,7 @@ impl ClusterState {
                 self.restart_event(replicas, options.is_some()).into_iter().collect()
             }
             Command::RecordVerdict { fence, verdict } => {
-                self.verdict_event(*fence, *verdict).into_iter().collect()
+                self.verdict_event(*fence, verdict).into_iter().collect()
             }
             Command::LiftBlocks { hashes } => self.lift_events(hashes),
             Command::RecordProblems { log } => self.problem_log.events_until(log),

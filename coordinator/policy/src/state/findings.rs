@@ -1,62 +1,21 @@
-//! The leader's findings about a deployment's versions: the results of their quick checks, a regression, crashes, and measurements.
+//! The leader's findings about a deployment's versions: a regression, crashes, and measurements.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
-use helixflow_model::{ModelId, ModelTask};
+use helixflow_model::ModelId;
 use serde::{Deserialize, Serialize};
 
+use super::legacy::CheckRecords;
 use super::{
-    ClusterState, Command, CommandOutcome, CommandRefusal, CrashId, Deployment, Field, MAX_REASON_BYTES,
-    ModelKey, RolloutCrashes,
+    ClusterState, CommandOutcome, CommandRefusal, CrashId, Deployment, Field, MAX_REASON_BYTES, ModelKey,
+    QuickCheck, RolloutCrashes,
 };
-
-/// The attempts in a row after which a check has failed. A single one also fails by chance, as under a burst of load.
-pub const CHECK_ATTEMPTS: u8 = 3;
-
-/// A short request whose answer shows that a version works for agents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum QuickCheck {
-    /// A greedy chat with a known answer.
-    Chat,
-    /// A question for which the model must call a tool.
-    ToolCall,
-}
-
-impl QuickCheck {
-    /// All checks.
-    pub const ALL: [Self; 2] = [Self::Chat, Self::ToolCall];
-}
-
-impl fmt::Display for QuickCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Chat { "chat check" } else { "tool call check" })
-    }
-}
-
-/// The attempts of one version at one check.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct CheckRecord {
-    attempts: u8,
-    /// Why the last attempt has failed.
-    failure: Option<String>,
-}
-
-impl CheckRecord {
-    const fn has_passed(&self) -> bool {
-        self.attempts > 0 && self.failure.is_none()
-    }
-
-    const fn is_decided(&self) -> bool {
-        self.has_passed() || self.attempts >= CHECK_ATTEMPTS
-    }
-}
 
 /// The findings about a deployment. They are replicated, since the old version may have stopped when a new leader needs its results.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutFindings {
-    /// Only of the current and the previous version.
-    checks: BTreeMap<String, BTreeMap<QuickCheck, CheckRecord>>,
+    /// Only the logs of earlier releases fill this.
+    pub(super) checks: CheckRecords,
     /// How the current version is worse than the previous one. The next `apply` dismisses it.
     pub regression: Option<String>,
     /// The crashes of the current version during its rollout.
@@ -89,7 +48,7 @@ impl Measurement {
 /// One result of the leader's observations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Finding {
-    /// The end of an attempt at a check.
+    /// The end of an attempt at a check, in the log of an earlier release.
     Check {
         /// The check.
         check: QuickCheck,
@@ -111,37 +70,12 @@ pub enum Finding {
     },
 }
 
-/// An attempt at a check that a ready replica of a version is to get.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DueCheck {
-    /// The version.
-    pub version: ModelKey,
-    /// The check.
-    pub check: QuickCheck,
-    /// The number of earlier attempts.
-    pub attempt: u8,
-}
-
-impl DueCheck {
-    /// Returns the command that records the attempt.
-    pub fn outcome(self, mut failure: Option<String>) -> Command {
-        // A regression's reason quotes the failure, and needs the other half of the bytes.
-        failure.iter_mut().for_each(|text| text.truncate(text.floor_char_boundary(MAX_REASON_BYTES / 2)));
-        let Self { version: ModelKey { id, version }, check, attempt } = self;
-        Command::RecordFinding { name: id, version, finding: Finding::Check { check, attempt, failure } }
-    }
-}
-
 impl RolloutFindings {
     pub(super) fn is_empty(&self) -> bool {
         self.checks.is_empty()
             && self.regression.is_none()
             && self.crashes.is_empty()
             && self.measurements.is_empty()
-    }
-
-    fn of(&self, version: &str, check: QuickCheck) -> CheckRecord {
-        self.checks.get(version).and_then(|checks| checks.get(&check)).cloned().unwrap_or_default()
     }
 
     /// Returns the findings for a rollout to a version, which an earlier attempt must not judge.
@@ -153,7 +87,7 @@ impl RolloutFindings {
 }
 
 impl Deployment {
-    /// Forgets the checks and the measurements of versions that no rollback leads to.
+    /// Forgets the attempts and the measurements of versions that no rollback leads to.
     pub(super) fn prune_findings(&mut self) {
         let mut findings = std::mem::take(&mut self.findings);
         findings.checks.retain(|version, _| self.leads_to(version));
@@ -164,39 +98,6 @@ impl Deployment {
     /// Returns whether a version is the current one, or that of a rollback.
     fn leads_to(&self, version: &str) -> bool {
         self.version == version || self.previous.as_ref().is_some_and(|previous| previous.version == version)
-    }
-
-    /// Returns the checks that the previous version has passed, with the records of the current one.
-    fn required_checks(&self) -> impl Iterator<Item = (QuickCheck, CheckRecord)> {
-        let is_required = |check: &QuickCheck| {
-            self.previous.as_ref().is_some_and(|old| self.findings.of(&old.version, *check).has_passed())
-        };
-        let required = QuickCheck::ALL.into_iter().filter(is_required);
-        required.map(|check| (check, self.findings.of(&self.version, check)))
-    }
-
-    /// Describes a check that the previous version has passed and the current one has failed.
-    pub fn failed_check(&self) -> Option<String> {
-        self.required_checks().filter(|(_, record)| record.is_decided()).find_map(|(check, record)| {
-            let times = record.attempts;
-            let failure = record.failure?;
-            Some(format!("failed the {check} {times} times, which the version before it passed: {failure}"))
-        })
-    }
-
-    /// Returns the undecided checks. A version that serves without a rollout is checked only if the deployment has opted in.
-    fn open_checks(&self) -> impl Iterator<Item = (&str, QuickCheck, CheckRecord)> {
-        let baseline = match &self.previous {
-            Some(previous) if self.is_unproven() => Some(&previous.version),
-            _ => self.spec.rollout.rollback_on_regression.then_some(&self.version),
-        };
-        let all = baseline.into_iter().flat_map(|version| {
-            QuickCheck::ALL.map(|check| (version.as_str(), check, self.findings.of(version, check)))
-        });
-
-        let required = self.required_checks().filter(move |_| baseline != Some(&self.version));
-        all.chain(required.map(|(check, record)| (self.version.as_str(), check, record)))
-            .filter(|(.., record)| !record.is_decided())
     }
 }
 
@@ -209,26 +110,6 @@ impl ClusterState {
     /// Returns whether the measurement of a version can be recorded. One that was added without a deployment has no place for it.
     pub(crate) fn keeps_measurement(&self, key: &ModelKey) -> bool {
         self.deployments.get(&key.id).is_some_and(|deployment| deployment.leads_to(&key.version))
-    }
-
-    /// Returns the checks that are to run next.
-    pub fn due_checks(&self) -> impl Iterator<Item = DueCheck> {
-        self.deployments.keys().flat_map(|name| self.due_checks_of(name))
-    }
-
-    /// Returns the checks of one deployment that are to run next.
-    pub fn due_checks_of<'a>(&'a self, name: &'a ModelId) -> impl Iterator<Item = DueCheck> {
-        let open = self.deployments.get(name).into_iter().flat_map(Deployment::open_checks);
-        let due = open.map(|(version, check, record)| DueCheck {
-            version: ModelKey { id: name.clone(), version: version.to_owned() },
-            check,
-            attempt: record.attempts,
-        });
-
-        due.filter(|due| {
-            let task = self.models.get(&due.version).map(|spec| spec.effective_profile().task);
-            task == Some(ModelTask::Generate)
-        })
     }
 
     /// Returns a deployment as it is after a finding.
@@ -257,18 +138,8 @@ impl ClusterState {
             }
             Finding::Regression(_) | Finding::Crash { .. } | Finding::Measurement(_) => return Err(stale()),
             Finding::Check { check, attempt, failure } => {
-                let is_due = |(of, open, record): (&str, QuickCheck, CheckRecord)| {
-                    (of, open, record.attempts) == (version, check, attempt)
-                };
-                if !next.open_checks().any(is_due) {
+                if !next.replay_check(version, check, attempt, failure) {
                     return Err(stale());
-                }
-
-                let before = next.failed_check();
-                let record = CheckRecord { attempts: attempt + 1, failure };
-                next.findings.checks.entry(version.to_owned()).or_default().insert(check, record);
-                if let Some(failure) = next.failed_check().filter(|_| before.is_none()) {
-                    next.findings.regression = Some(format!("version {} {failure}", next.version));
                 }
             }
         }

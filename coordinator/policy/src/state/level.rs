@@ -1,12 +1,12 @@
 //! Feature levels: which commands may be written during an upgrade.
 //!
 //! For example, this release adds a field to deployments. A coordinator of the previous release would skip that field and reach another
-//! state, and a node would ignore it. So a command that sets the field has [`FEATURE_LEVEL`](super::FEATURE_LEVEL), and is refused while
+//! state, and a node would ignore it. So a command that sets the field has [`FEATURE_LEVEL`], and is refused while
 //! a coordinator or a live node has a lower one. Every other command keeps working. No feature has a fallback of its own.
 
-use helixflow_model::{CoordinatorId, FeatureLevel, NodeId, PREVIOUS_LEVEL};
+use helixflow_model::{CoordinatorId, FEATURE_LEVEL, FeatureLevel, NodeId, PREVIOUS_LEVEL};
 
-use super::{ClusterState, Command};
+use super::{ClusterState, Command, Remedy, ReplicaVerdict, RestartObstacle};
 
 /// The level of a coordinator that has not registered yet, and of the commands that must work meanwhile.
 const UNREGISTERED: FeatureLevel = FeatureLevel(1);
@@ -24,6 +24,18 @@ impl Command {
             | Self::RemoveCoordinator { .. }
             | Self::JoinNode { .. } => UNREGISTERED,
             Self::Decision { command, .. } => command.level().max(PREVIOUS_LEVEL),
+            Self::RecordVerdict {
+                verdict:
+                    ReplicaVerdict::VersionFails(..)
+                    | ReplicaVerdict::Unreliable(_)
+                    | ReplicaVerdict::Fails(_, Remedy::Report(RestartObstacle::LastReplica)),
+                ..
+            } => FEATURE_LEVEL,
+            Self::ApplyDeployments { changes, .. }
+                if changes.values().any(|change| change.options.skips_checks) =>
+            {
+                FEATURE_LEVEL
+            }
             _ => PREVIOUS_LEVEL,
         }
     }

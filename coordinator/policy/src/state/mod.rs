@@ -51,6 +51,7 @@ mod tenants;
 mod trust;
 mod unknown_replicas;
 mod verdicts;
+mod version_checks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,7 +79,7 @@ pub use deployment::{
     TargetVersion,
 };
 pub use events::{ClusterEvent, HandoverRecord, MAX_EVENTS};
-pub use findings::{CHECK_ATTEMPTS, DueCheck, Finding, Measurement, QuickCheck, RolloutFindings};
+pub use findings::{Finding, Measurement, RolloutFindings};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 pub use helixflow_model::FEATURE_LEVEL;
@@ -121,6 +122,7 @@ pub use trust::{Authority, ClusterTrust, JoinToken, PrivateKey};
 pub use unknown_replicas::{UnknownReplica, UnknownShard};
 use verdicts::Verdicts;
 pub use verdicts::{CheckFailure, Conviction, Remedy, ReplicaVerdict, RestartObstacle, Symptom};
+pub use version_checks::{CHECK_ATTEMPTS, QuickCheck, Rejection};
 
 /// An ordered map whose copies share their common entries, serialized like a `BTreeMap`.
 ///

@@ -37,6 +37,12 @@ impl ClusterState {
         self.nodes.get(&id).is_none_or(|node| self.is_lost(node))
     }
 
+    /// Whether an admin has drained the node or its region, so that nobody waits for it.
+    pub fn is_drained(&self, id: NodeId) -> bool {
+        let region = self.nodes.get(&id).map(|node| self.region(&node.region).status);
+        !self.set_by_operator(id).keeps_shards() || region == Some(RegionStatus::Evacuating)
+    }
+
     /// Removes the status of the regions that have no member left, which no command could change any more.
     pub(super) fn forget_empty_regions(&mut self) {
         let Self { regions, coordinators, nodes, .. } = self;

@@ -43,7 +43,7 @@ pub enum RestartRefusal {
     RollingOut(ModelId),
     /// The model's limit lets no ready replica stop.
     #[error(
-        "{0} can spare no ready replica, and would lack it for a whole start: scale the model up first, or allow that with --max-unavailable 1"
+        "{0} can spare no ready replica, and would lack it for a whole start: scale the model up first, or allow one replica to be down at a time (--max-unavailable 1)"
     )]
     NoSpareReplica(ModelId),
 }
@@ -103,7 +103,12 @@ impl ClusterState {
     pub(crate) fn restart_limit(&self, version: &ModelKey, size: u32, options: RestartOptions) -> u32 {
         let deployment = self.deployments.get(&version.id);
         let configured = deployment.and_then(|deployment| deployment.spec.rollout.max_unavailable);
-        let default = if size > 1 { (size / 4).max(1) } else { 0 };
+
+        // The stable version takes the requests of a paused canary, so that can spare its only replica.
+        let is_canary = deployment.is_some_and(|deployment| {
+            deployment.paused_at().is_some() && deployment.version == version.version
+        });
+        let default = if size > 1 || is_canary { (size / 4).max(1) } else { 0 };
 
         options.max_unavailable.or(configured).unwrap_or(default)
     }

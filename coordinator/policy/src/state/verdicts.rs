@@ -1,19 +1,19 @@
-//! The leader's verdicts on single replicas: which of them answer wrongly, and which are far too slow.
+//! The leader's verdicts, which are its conclusions from quick checks: which replicas answer wrongly, and which are far too slow.
 //!
 //! They are replicated, so that every gateway routes by them, and so that a new leader does not restart a replica a second time.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use helixflow_model::{Epoch, Fence, Generation, Incarnation, ReplicaId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
+use super::version_checks::{CheckSets, FailedChecks, add_check};
 use super::{
-    CHECK_ATTEMPTS, ClusterEvent, ClusterState, CommandOutcome, CommandRefusal, ModelKey, QuickCheck,
+    ClusterEvent, ClusterState, CommandOutcome, CommandRefusal, Field, MAX_REASON_BYTES, QuickCheck,
     SharedMap,
 };
 
-/// The most restarts of one replica for failed checks within a day. It bounds the cost of a check that a model passes only by chance.
+/// The most restarts of one replica for failed checks within a day. It bounds the cost of a fault that keeps returning.
 const MAX_RESTARTS: usize = 2;
 const DAY_MS: u64 = 24 * 3_600_000;
 
@@ -38,7 +38,7 @@ pub enum Remedy {
     ClearCaches,
     /// The replica is out of the routing, and the planner restarts it.
     Restart,
-    /// The replica stays in the routing, and an admin has to look at it.
+    /// The replica gets requests only while no other replica of its model passes the checks, and an admin has to look at it.
     Report(RestartObstacle),
 }
 
@@ -57,6 +57,9 @@ pub enum RestartObstacle {
     /// Other replicas compute its prompts.
     #[strum(to_string = "the fault may be that of a prefill replica")]
     UsesPrefill,
+    /// It misses tool calls, but still answers chats, and no other replica could take those.
+    #[strum(to_string = "it is the model's last replica, and still answers chats")]
+    LastReplica,
 }
 
 /// A check that a replica has failed several times in a row.
@@ -90,8 +93,8 @@ pub struct Conviction {
     pub remedy: Remedy,
 }
 
-/// One conclusion of the leader about a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// One conclusion of the leader about a replica, or about its version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaVerdict {
     /// The replica has passed a check, so all replicas of its version have to.
     Passes(QuickCheck),
@@ -103,13 +106,22 @@ pub enum ReplicaVerdict {
     Slow(u32),
     /// The replica no longer counts as slow.
     KeepsPace,
+    /// The replica fails a check that its version has never passed, and for which a rollout waits. The text describes the last attempt.
+    VersionFails(QuickCheck, String),
+    /// The replica has missed a check and then passed it without any remedy, so such misses say nothing about the version's replicas.
+    Unreliable(QuickCheck),
 }
 
 /// All verdicts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Verdicts {
     /// The checks that a replica of each version has passed.
-    passed: SharedMap<ModelKey, BTreeSet<QuickCheck>>,
+    pub(super) passed: CheckSets,
+    /// The checks in `passed` that the version passes only sometimes.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(super) unreliable: CheckSets,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(super) failed: FailedChecks,
     replicas: SharedMap<ReplicaId, ReplicaRecord>,
 }
 
@@ -126,7 +138,10 @@ struct ReplicaRecord {
 
 impl Verdicts {
     pub(super) fn is_empty(&self) -> bool {
-        self.passed.is_empty() && self.replicas.is_empty()
+        self.passed.is_empty()
+            && self.unreliable.is_empty()
+            && self.failed.is_empty()
+            && self.replicas.is_empty()
     }
 }
 
@@ -134,11 +149,6 @@ impl ClusterState {
     fn replica_record(&self, id: ReplicaId) -> Option<&ReplicaRecord> {
         let incarnation = self.identity.as_ref().map(|identity| identity.incarnation);
         self.verdicts.replicas.get(&id).filter(|record| record.incarnation == incarnation)
-    }
-
-    /// Whether any replica of a version has passed a check.
-    pub fn has_passed(&self, version: &ModelKey, check: QuickCheck) -> bool {
-        self.verdicts.passed.get(version).is_some_and(|checks| checks.contains(&check))
     }
 
     /// Returns a replica's conviction, which may be that of an earlier generation.
@@ -151,8 +161,8 @@ impl ClusterState {
         self.conviction(fence.replica).filter(|conviction| conviction.generation == fence.generation)
     }
 
-    /// Whether a replica is out of the routing for failed checks.
-    pub fn is_withdrawn(&self, fence: Fence) -> bool {
+    /// Whether a replica's caches are being cleared, or its restart is due, for failed checks. It gets no requests meanwhile.
+    pub(crate) fn is_under_repair(&self, fence: Fence) -> bool {
         let remedy = self.current_conviction(fence).map(|conviction| conviction.remedy);
         matches!(remedy, Some(Remedy::ClearCaches | Remedy::Restart))
     }
@@ -188,7 +198,16 @@ impl ClusterState {
         let mut record = before.clone();
 
         match verdict {
-            ReplicaVerdict::Passes(check) => return Ok(self.record_pass(version, check)),
+            ReplicaVerdict::Passes(check) => return Ok(add_check(&mut self.verdicts.passed, version, check)),
+            ReplicaVerdict::Unreliable(check) => {
+                return Ok(add_check(&mut self.verdicts.unreliable, version, check));
+            }
+            ReplicaVerdict::VersionFails(_, detail) if detail.len() > MAX_REASON_BYTES => {
+                return Err(CommandRefusal::InvalidField { field: Field::Deployment });
+            }
+            ReplicaVerdict::VersionFails(check, detail) => {
+                return Ok(self.record_failure(version, check, detail));
+            }
             ReplicaVerdict::Fails(failure, _) if !self.has_passed(&version, failure.check) => {}
             ReplicaVerdict::Fails(failure, remedy) => self.convict(&mut record, fence, failure, remedy),
             ReplicaVerdict::Recovered => record.conviction = None,
@@ -204,16 +223,6 @@ impl ClusterState {
         self.verdicts.replicas.insert_mut(fence.replica, record);
         self.mark_changed();
         Ok(CommandOutcome::Applied)
-    }
-
-    fn record_pass(&mut self, version: ModelKey, check: QuickCheck) -> CommandOutcome {
-        let mut checks = self.verdicts.passed.get(&version).cloned().unwrap_or_default();
-        if !checks.insert(check) {
-            return CommandOutcome::Unchanged;
-        }
-
-        self.verdicts.passed.insert_mut(version, checks);
-        CommandOutcome::Applied
     }
 
     /// Changes nothing for a remedy that is out of turn, as one from a deposed leader may be.
@@ -239,11 +248,13 @@ impl ClusterState {
 
     /// Drops the verdicts on replicas and versions that are gone.
     pub(super) fn forget_ended_verdicts(&mut self) {
-        let Verdicts { passed, replicas } = self.verdicts.clone();
+        let Verdicts { passed, unreliable, failed, replicas } = self.verdicts.clone();
 
-        for version in passed.keys() {
+        for version in passed.keys().chain(unreliable.keys()).chain(failed.keys()) {
             if self.pool(version).is_none() {
                 self.verdicts.passed.remove_mut(version);
+                self.verdicts.unreliable.remove_mut(version);
+                self.verdicts.failed.remove_mut(version);
             }
         }
 
@@ -254,21 +265,35 @@ impl ClusterState {
         }
     }
 
-    /// Returns the event of [`Self::record_verdict`]. A restart has the event of its move.
-    pub(super) fn verdict_event(&self, fence: Fence, verdict: ReplicaVerdict) -> Option<ClusterEvent> {
+    /// Returns the event of [`Self::record_verdict`]. A restart has the event of its move, and a failed version that of its rollback.
+    pub(super) fn verdict_event(&self, fence: Fence, verdict: &ReplicaVerdict) -> Option<ClusterEvent> {
         let id = fence.replica;
         let replica = self.replicas.get(&id)?;
 
         let (reason, message) = match verdict {
-            ReplicaVerdict::Passes(_) | ReplicaVerdict::Fails(_, Remedy::Restart) => return None,
+            ReplicaVerdict::Passes(_)
+            | ReplicaVerdict::VersionFails(..)
+            | ReplicaVerdict::Fails(_, Remedy::Restart) => {
+                return None;
+            }
+            ReplicaVerdict::Unreliable(check) => (
+                "CheckUnreliable",
+                format!(
+                    "version {} passes the {check} only sometimes, so a fluent miss of it takes no replica out of the routing",
+                    replica.model.version
+                ),
+            ),
             ReplicaVerdict::Fails(failure, Remedy::ClearCaches) => (
                 "ChecksFailed",
                 format!(
-                    "{id} has failed {failure}, {CHECK_ATTEMPTS} times in a row: it leaves the routing, and its caches are cleared"
+                    "{id} has failed {failure}, several times in a row: it leaves the routing, and its caches are cleared"
                 ),
             ),
             ReplicaVerdict::Fails(failure, Remedy::Report(obstacle)) => {
-                ("ChecksFailed", format!("{id} fails {failure}, and stays in the routing because {obstacle}"))
+                let message = format!(
+                    "{id} fails {failure}, and is not restarted because {obstacle}: it gets requests only while no other replica passes"
+                );
+                ("ChecksFailed", message)
             }
             ReplicaVerdict::Recovered => ("ChecksPassed", format!("{id} no longer fails its checks")),
             ReplicaVerdict::Slow(factor) => (

@@ -86,7 +86,7 @@ pub(crate) fn running(state: &ClusterState) -> PlacementInputs {
         for shard in &replica.shards {
             let key = (fence(state, id.0), shard.node);
             let inventory = &state.nodes()[&shard.node].inventory;
-            observed.ready.insert(key);
+            observed.ready.insert(key.0);
             observed.running_on.insert(key, shard.gpus.set.ids(inventory).cloned().collect());
         }
     }

@@ -194,7 +194,7 @@ fn a_draining_gpu_moves_only_its_replica_and_a_hot_one_gets_none() {
 /// Reports a replica of the model `m` as failed and all others as ready, and plans.
 fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<String> {
     let mut observed = running(state);
-    observed.ready.remove(&(fence(state, failed), NodeId(1)));
+    observed.ready.remove(&fence(state, failed));
 
     let shard = |((fence, _), gpus): (&(helixflow_model::Fence, NodeId), &Vec<_>)| ShardReport {
         fence: *fence,

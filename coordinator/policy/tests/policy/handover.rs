@@ -251,8 +251,7 @@ fn the_forecast_of_a_rollout_names_the_capacity_that_it_then_has() {
 
         let reports = fleet.reports();
         let rollout = RolloutStrategy { max_unavailable, ..Default::default() };
-        let ready =
-            reports.values().flat_map(|node| node.replicas.iter().map(|replica| (replica.fence, node.node)));
+        let ready = reports.values().flat_map(|node| node.replicas.iter().map(|replica| replica.fence));
         let live = reports.keys().copied().collect();
         let ready = ready.collect();
         fleet.deploy("m", DeploymentSpec { rollout, ..settings("2", replicas, 8) });

@@ -1,8 +1,9 @@
 //! Tests of the feature levels, which decide what may be written during an upgrade.
 
-use helixflow_model::{CoordinatorId, FeatureLevel, NodeId, PREVIOUS_LEVEL};
+use helixflow_model::{CoordinatorId, FeatureLevel, Fence, Generation, NodeId, PREVIOUS_LEVEL, ReplicaId};
 use helixflow_policy::state::{
-    ClusterState, Command, CommandOutcome, CommandRefusal, Coordinator, NodeHealth, Voting,
+    ClusterState, Command, CommandOutcome, CommandRefusal, Coordinator, NodeHealth, QuickCheck,
+    ReplicaVerdict, Voting,
 };
 
 use crate::gpu_fleet::{fleet, server};
@@ -25,6 +26,16 @@ fn a_coordinator_of_any_level_can_be_registered_or_removed() {
 
     assert_eq!(Command::RegisterCoordinator { id, coordinator: coordinator(NEXT_LEVEL) }.level(), lowest);
     assert_eq!(Command::RemoveCoordinator { id }.level(), lowest);
+}
+
+#[test]
+fn only_the_verdicts_that_the_previous_release_lacks_wait_for_an_upgrade() {
+    let fence = Fence { replica: ReplicaId(1), generation: Generation(1) };
+    let level = |verdict| Command::RecordVerdict { fence, verdict }.level();
+
+    assert_eq!(level(ReplicaVerdict::Passes(QuickCheck::Chat)), PREVIOUS_LEVEL);
+    assert_eq!(level(ReplicaVerdict::Unreliable(QuickCheck::Chat)), NEXT_LEVEL);
+    assert_eq!(level(ReplicaVerdict::VersionFails(QuickCheck::Chat, String::new())), NEXT_LEVEL);
 }
 
 #[test]

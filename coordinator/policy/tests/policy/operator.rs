@@ -489,7 +489,8 @@ fn may_run(spec: &DeploymentSpec) -> bool {
 /// Checks that only an admin or a rollback of a broken version changes the settings.
 fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(), String> {
     if now.version != asked.version() {
-        let is_refused = REGRESSED.contains(&asked.version()) && asked.spec.rollout.rollback_on_regression;
+        let is_refused = asked.version() == "toolless"
+            || (REGRESSED.contains(&asked.version()) && asked.spec.rollout.rollback_on_regression);
         ensure(
             (BROKEN.contains(&asked.version()) || is_refused) && now.rollback_reason.is_some(),
             "the weights change unasked",
@@ -509,8 +510,7 @@ fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(),
 fn check_guard(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deployment) -> Result<(), String> {
     let stable = ModelKey { id: id.clone(), version: asked.stable.clone() };
     let is_plain = ["a", "b", "wide"].contains(&asked.stable.as_str());
-    asked.is_guarded &=
-        now.spec.rollout.rollback_on_regression && is_plain && fleet.serving(&stable).next().is_some();
+    asked.is_guarded &= is_plain && fleet.serving(&stable).next().is_some();
 
     let is_canary = now.rollout.is_some_and(|rollout| rollout.phase == RolloutPhase::Canary);
     ensure(

@@ -142,9 +142,8 @@ fn replicas_are_spread_over_zones_and_surplus_ones_leave_the_fullest() {
     assert_eq!(heads(&state), [1, 4, 3, 2]);
 
     apply(&mut state, scale(3));
-    let ready = |(id, replica): (&ReplicaId, &Replica)| {
-        (Fence { replica: *id, generation: replica.generation }, replica.head().unwrap())
-    };
+    let ready =
+        |(id, replica): (&ReplicaId, &Replica)| Fence { replica: *id, generation: replica.generation };
     let ready = state.replicas().iter().map(ready).collect();
     plan_and_apply(&mut state, &PlacementInputs { ready, ..observed });
     assert_eq!(heads(&state), [1, 4, 3]);
@@ -375,10 +374,7 @@ fn any_situation() -> impl Strategy<Value = (ClusterState, PlacementInputs)> {
 
         // Every second replica is ready.
         let ready = state.replicas().iter().filter(|(id, _)| id.0 % 2 == 0);
-        let ready = ready.flat_map(|(id, replica)| {
-            let fence = Fence { replica: *id, generation: replica.generation };
-            replica.shards.iter().map(move |shard| (fence, shard.node))
-        });
+        let ready = ready.map(|(id, replica)| Fence { replica: *id, generation: replica.generation });
         let ready = ready.collect();
         (state, PlacementInputs { live, failures, ready, ..PlacementInputs::default() })
     })
@@ -507,7 +503,7 @@ proptest! {
                 None => {
                     let held = before.replicas().values().filter(|other| other.model == replica.model).count();
                     let is_forced = replica.shards.iter().any(|shard| before.is_drain_forced(shard.node));
-                    let is_ready = |id: &ReplicaId| observed.ready.iter().any(|(fence, _)| fence.replica == *id);
+                    let is_ready = |id: &ReplicaId| observed.ready.iter().any(|fence| fence.replica == *id);
                     let is_served = state.replicas().iter().any(|(id, other)| other.model == replica.model && is_ready(id));
                     let has_failed = observed.failures.iter().any(|failure| failure.fence.replica == *id);
                     let is_new = |(id, other): (&ReplicaId, _)| before.replicas().get(id) != Some(other);

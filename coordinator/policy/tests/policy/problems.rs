@@ -92,7 +92,7 @@ impl Watched {
             duplicates: Vec::new(),
             power: Vec::new(),
             traffic: self.traffic.iter().map(|quarter| (model("m"), quarter.clone())).collect(),
-            shortfalls: Ok(self.fleet.shortfalls.clone()),
+            shortfalls: Ok(self.fleet.obstacles.shortfalls.clone()),
         }
     }
 
@@ -396,7 +396,7 @@ fn a_ready_replica_on_a_quarantined_gpu_is_a_problem() {
         }
     });
 
-    watched.assert_listed("is ready, but gets no requests, because one of its GPUs on node-1 is quarantined");
+    watched.assert_listed("runs, but gets no requests, because it has a quarantined GPU on node-1");
     assert_eq!(watched.run(6 * 60), ["ReplicaNotRouted began"]);
 }
 

@@ -27,10 +27,10 @@ fn judge_after(state: &mut ClusterState, silent: u64, steady: u64) -> RegionStat
 /// Makes the planned moves until there are none, and returns the nodes of all replicas.
 fn settle(state: &mut ClusterState) -> Vec<u64> {
     loop {
-        let ready = state.replicas().iter().flat_map(|(id, replica)| {
-            let fence = helixflow_model::Fence { replica: *id, generation: replica.generation };
-            replica.shards.iter().map(move |shard| (fence, shard.node))
-        });
+        let ready = state
+            .replicas()
+            .iter()
+            .map(|(id, replica)| helixflow_model::Fence { replica: *id, generation: replica.generation });
         let ready = ready.collect();
         let live = state.nodes().keys().copied().collect();
         let planned = plan(state, &PlacementInputs { live, ready, ..PlacementInputs::default() });

@@ -1,11 +1,15 @@
 //! Tests of how rollouts judge what agents get: quick checks, tool calls and speed.
 
-use helixflow_model::{DeploymentSpec, NodeId, RolloutStrategy};
-use helixflow_policy::state::{CHECK_ATTEMPTS, CommandOutcome};
+use std::time::Duration;
 
-use crate::deploy::settings;
-use crate::serving_fleet::Fleet;
-use crate::support::{apply, model};
+use helixflow_model::{DeploymentSpec, NodeId, RolloutStrategy};
+use helixflow_policy::replica_checks::CheckMonitor;
+use helixflow_policy::routing::RoutingTable;
+use helixflow_policy::state::{ChangeOptions, ModelKey};
+
+use crate::deploy::{settings, steer};
+use crate::serving_fleet::{Fleet, just_received};
+use crate::support::model;
 
 const STRICT: RolloutStrategy = RolloutStrategy {
     max_unavailable: None,
@@ -25,12 +29,51 @@ fn rolling(versions: [&str; 2], rollout: RolloutStrategy) -> Fleet {
     fleet
 }
 
-const REGRESSIONS: [(&str, &str); 4] = [
-    ("toolless", "failed the tool call check 3 times, which the version before it passed: it wrote text"),
-    ("babbles", "failed the chat check 3 times"),
-    ("garbles", "broke the tool calls of"),
-    ("slow", "beyond the max_slowdown_percent of 20"),
+const FAILED_CHECKS: [(&str, &str); 2] = [
+    ("toolless", "failed the tool call check, which the version before it passed: it wrote text"),
+    ("babbles", "failed the chat check"),
 ];
+
+const REGRESSIONS: [(&str, &str); 2] =
+    [("garbles", "broke the tool calls of"), ("slow", "beyond the max_slowdown_percent of 20")];
+
+#[test]
+fn by_default_a_version_that_fails_a_check_gets_no_request_and_is_rolled_back() {
+    for (version, reason) in FAILED_CHECKS {
+        let mut fleet = rolling(["1", version], RolloutStrategy::default());
+        for _ in 0..100 {
+            fleet.tick();
+            assert!(
+                fleet.engines.values().all(|engine| engine.key.version == "1" || engine.requests.is_empty())
+            );
+        }
+
+        assert_eq!(fleet.settle(), "3 m@1");
+        let deployment = fleet.deployment();
+        assert!(
+            deployment.rollback_reason.as_ref().is_some_and(|given| given.contains(reason)),
+            "{deployment:?}"
+        );
+    }
+}
+
+#[test]
+fn a_long_interval_between_the_regular_checks_holds_no_rollout_up() {
+    let mut fleet = rolling(["1", "toolless"], RolloutStrategy::default());
+    fleet.rollout_checks = Some(CheckMonitor::new(Duration::from_hours(1)));
+
+    fleet.run(30);
+    assert!(fleet.deployment().rollback_reason.is_some(), "{:#?}", fleet.events());
+}
+
+#[test]
+fn an_admin_can_force_a_version_that_fails_a_check() {
+    let mut fleet = rolling(["1", "toolless"], RolloutStrategy::default());
+    steer(&mut fleet.state, "m", ChangeOptions { skips_checks: true, ..ChangeOptions::default() });
+
+    assert_eq!(fleet.settle(), "3 m@toolless");
+    assert_eq!(fleet.deployment().rollback_reason, None);
+}
 
 #[test]
 fn a_version_that_is_worse_for_agents_is_rolled_back_with_the_reason() {
@@ -68,59 +111,59 @@ fn without_the_opt_in_it_is_a_warning_until_the_next_apply() {
 }
 
 #[test]
-fn a_canary_gets_no_request_before_it_has_passed_and_an_election_loses_no_attempt() {
-    let mut fleet = rolling(["1", "toolless"], RolloutStrategy { canary_percent: Some(50), ..STRICT });
-    for _ in 0..40 {
+fn a_canary_gets_no_request_before_it_has_passed_however_often_the_leader_changes() {
+    let rollout = RolloutStrategy { canary_percent: Some(50), ..RolloutStrategy::default() };
+    let mut fleet = rolling(["1", "toolless"], rollout);
+    for _ in 0..10 {
         fleet.elect();
-        fleet.tick();
-        assert!(fleet.engines.values().all(|engine| engine.key.version == "1" || engine.requests.is_empty()));
+        fleet.run(4);
+        assert!(fleet.engines.values().all(|engine| engine.key.version == "1" || engine.counts.total() == 0));
     }
 
-    assert!(fleet.deployment().rollback_reason.is_some());
+    assert_eq!(fleet.settle(), "3 m@1");
 }
 
 #[test]
-fn only_three_failures_in_a_row_of_a_check_that_the_old_version_passed_block() {
+fn only_a_check_that_the_old_version_passed_and_the_new_one_never_does_rejects_it() {
     for (versions, expected) in [
         (["1", "shaky"], "3 m@shaky"),
         (["toolless", "toolless2"], "3 m@toolless2"),
         (["shaky", "toolless"], "3 m@shaky"),
         (["toolless", "babbles"], "3 m@toolless"),
     ] {
-        assert_eq!(rolling(versions, STRICT).settle(), expected);
+        assert_eq!(rolling(versions, RolloutStrategy::default()).settle(), expected);
     }
 }
 
 #[test]
-fn a_second_attempt_at_a_version_is_checked_anew_and_a_repeated_result_counts_once() {
-    let mut fleet = rolling(["1", "toolless"], RolloutStrategy::default());
-    for version in ["1", "toolless"] {
-        fleet.settle();
-        fleet.deploy("m", DeploymentSpec { rollout: STRICT, ..settings(version, 3, 1) });
-    }
+fn a_version_that_has_failed_before_is_checked_anew_in_its_next_rollout() {
+    let mut fleet = rolling(["toolless", "2"], RolloutStrategy::default());
+    assert_eq!(fleet.settle(), "3 m@2");
 
-    assert_eq!(fleet.state.due_checks().filter(|due| due.attempt == 0).count(), 2);
-
-    let mut fleet = rolling(["1", "2"], STRICT);
-    for attempt in 0..CHECK_ATTEMPTS {
-        let due = fleet.state.due_checks().next().unwrap();
-        assert_eq!(due.attempt, attempt);
-        let command = due.outcome(Some("é".repeat(5000)));
-        assert_eq!(apply(&mut fleet.state, command.clone()), CommandOutcome::Applied);
-        assert!(matches!(apply(&mut fleet.state, command), CommandOutcome::Refused { .. }));
-    }
+    fleet.deploy("m", settings("toolless", 3, 1));
+    let key = ModelKey { id: model("m"), version: "toolless".to_owned() };
+    assert_eq!(fleet.state.rejection(&key), None);
 }
 
 #[test]
-fn the_only_old_replica_is_checked_before_it_stops_and_then_a_failure_only_warns() {
+fn a_failed_version_leaves_the_routing_even_if_the_only_old_replica_has_stopped() {
     let mut fleet = Fleet::new(&[1]);
     fleet.deploy("m", settings("1", 1, 1));
     fleet.run(10);
 
-    let rollout = RolloutStrategy { max_unavailable: Some(1), ..STRICT };
-    fleet.deploy("m", DeploymentSpec { rollout, ..settings("toolless", 1, 1) });
-    assert_eq!(fleet.settle(), "1 m@toolless");
-    assert!(fleet.deployment().findings.regression.is_some_and(|text| text.contains("tool call check")));
+    let rollout = RolloutStrategy { max_unavailable: Some(1), ..RolloutStrategy::default() };
+    fleet.deploy("m", DeploymentSpec { rollout, ..settings("babbles", 1, 1) });
+
+    let key = ModelKey { id: model("m"), version: "babbles".to_owned() };
+    let is_rejected = (0..200).any(|_| {
+        fleet.tick();
+        fleet.state.rejection(&key).is_some()
+    });
+    assert!(is_rejected, "{:#?}", fleet.events());
+
+    let table = RoutingTable::build(&fleet.state, &just_received(fleet.reports()), |_, _| 0);
+    assert_eq!(table.candidates().count(), 0);
+    assert_eq!(fleet.settle(), "1 m@1");
 }
 
 #[test]

@@ -17,10 +17,7 @@ use proptest::prelude::*;
 /// Every node is live, and these replicas are ready.
 fn observed(state: &ClusterState, is_ready: impl Fn(ReplicaId) -> bool) -> PlacementInputs {
     let ready = state.replicas().iter().filter(|(id, _)| is_ready(**id));
-    let ready = ready.flat_map(|(id, replica)| {
-        let fence = Fence { replica: *id, generation: replica.generation };
-        replica.shards.iter().map(move |part| (fence, part.node))
-    });
+    let ready = ready.map(|(id, replica)| Fence { replica: *id, generation: replica.generation });
 
     PlacementInputs {
         live: state.nodes().keys().copied().collect(),
@@ -421,7 +418,7 @@ proptest! {
 
             let kept = state.replicas().iter().filter(|(id, replica)| {
                 let fence = Fence { replica: **id, generation: replica.generation };
-                now.ready.contains(&(fence, replica.head().unwrap_or_default()))
+                now.ready.contains(&fence)
             });
             prop_assert!(kept.count() >= desired.min(ready));
         }

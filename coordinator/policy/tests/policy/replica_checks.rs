@@ -12,7 +12,8 @@ use helixflow_policy::state::{Command, CommandOutcome, QuickCheck, Remedy, Resta
 use proptest::prelude::*;
 
 use crate::deploy::settings;
-use crate::serving_fleet::Fleet;
+use crate::gpu_fleet::{rank_server, register};
+use crate::serving_fleet::{Fleet, draw};
 use crate::support::{apply, round_trip};
 
 const INTERVAL: Duration = Duration::from_secs(DEFAULT_CHECK_INTERVAL_S as u64);
@@ -26,11 +27,16 @@ enum Fault {
     Engine(Generation),
     /// A damaged GPU, which no restart repairs.
     Gpu,
+    /// A damaged engine in this generation that writes random text.
+    RandomText(Generation),
+    /// A model that answers this share of the tool call checks with fluent text, in thousandths.
+    MissesCalls(u64),
     /// The outcomes of the next attempts at each check, after which they pass.
     Script(BTreeMap<QuickCheck, Vec<CheckOutcome>>),
 }
 
-const FAILED: CheckOutcome = CheckOutcome::Failed(Symptom::Repetition);
+const FAILED: CheckOutcome = CheckOutcome::Failed(Symptom::Repetition, String::new());
+const MISSED: CheckOutcome = CheckOutcome::Failed(Symptom::WrongAnswer, String::new());
 
 struct CheckedFleet {
     fleet: Fleet,
@@ -39,13 +45,19 @@ struct CheckedFleet {
     /// The batch size and the milliseconds for a token that replicas report.
     paces: BTreeMap<u64, (u32, u64)>,
     knows_tools: bool,
+    /// The state of the random numbers of answers.
+    noise: u64,
     attempts: Vec<CheckAttempt>,
 }
 
 impl CheckedFleet {
     /// Returns a fleet without a free GPU, in which `m` is deployed.
     fn deployed(replicas: u32) -> Self {
-        let mut fleet = Fleet::new(&[replicas]);
+        Self::deployed_on(Fleet::new(&[replicas]), replicas)
+    }
+
+    fn deployed_on(mut fleet: Fleet, replicas: u32) -> Self {
+        fleet.rollout_checks = None;
         fleet.deploy("m", settings("1", replicas, 1));
         fleet.load("m", 2 * replicas as usize);
 
@@ -55,6 +67,7 @@ impl CheckedFleet {
             faults: BTreeMap::new(),
             paces: BTreeMap::new(),
             knows_tools: true,
+            noise: 0,
             attempts: Vec::new(),
         }
     }
@@ -95,7 +108,14 @@ impl CheckedFleet {
             Some(Fault::Script(outcomes)) => {
                 outcomes.get_mut(&attempt.check).and_then(Vec::pop).unwrap_or(CheckOutcome::Passed)
             }
-            Some(Fault::Engine(generation)) if *generation != attempt.fence.generation => {
+            Some(Fault::MissesCalls(permille)) => {
+                let misses = attempt.check == QuickCheck::ToolCall && draw(&mut self.noise) < *permille;
+                if misses { MISSED } else { CheckOutcome::Passed }
+            }
+            Some(Fault::RandomText(generation)) if *generation == attempt.fence.generation => MISSED,
+            Some(Fault::Engine(generation) | Fault::RandomText(generation))
+                if *generation != attempt.fence.generation =>
+            {
                 CheckOutcome::Passed
             }
             Some(_) => FAILED,
@@ -105,10 +125,18 @@ impl CheckedFleet {
 
     fn tick(&mut self) {
         self.fleet.tick();
-        let now = self.fleet.now;
 
         let table = self.table();
-        self.monitor.observe(&self.fleet.state, table.checkable().filter_map(Candidate::shard), now);
+        self.monitor.observe(
+            &self.fleet.state,
+            table.checkable().filter_map(Candidate::shard),
+            self.fleet.now,
+        );
+        self.run_checks();
+    }
+
+    fn run_checks(&mut self) {
+        let now = self.fleet.now;
 
         for attempt in self.monitor.start_due(&self.fleet.state, 32, now) {
             let outcome = self.answer(attempt);
@@ -218,13 +246,26 @@ fn the_only_replica_is_restarted_once_and_then_stays_in_the_routing() {
 }
 
 #[test]
-fn replicas_that_fail_alike_stay_until_one_is_left() {
+fn a_replica_that_a_restart_has_not_repaired_gets_no_request_beside_a_sound_one() {
+    let mut checked = CheckedFleet::serving(3);
+    checked.faults.insert(2, Fault::Gpu);
+    checked.run(23);
+
+    for _ in 0..1200 {
+        checked.tick();
+        assert_eq!(checked.routed(), [1, 3]);
+    }
+    assert_eq!(checked.remedy(2), Some(Remedy::Report(RestartObstacle::RestartFailed)));
+}
+
+#[test]
+fn replicas_that_fail_alike_leave_the_routing_but_are_not_restarted() {
     let mut checked = CheckedFleet::serving(3);
     checked.break_engine(1);
     checked.break_engine(2);
 
     checked.run(300);
-    assert_eq!((checked.restarts(), checked.routed()), (vec![0, 0, 0], vec![1, 2, 3]));
+    assert_eq!((checked.restarts(), checked.routed()), (vec![0, 0, 0], vec![3]));
     assert_eq!(
         [checked.remedy(1), checked.remedy(2)],
         [Some(Remedy::Report(RestartObstacle::SeveralFail)); 2]
@@ -267,6 +308,73 @@ fn a_check_that_the_version_has_never_passed_is_tried_once_and_convicts_nobody()
     let tool_calls = checked.attempts.iter().filter(|attempt| attempt.check == QuickCheck::ToolCall);
     assert_eq!(tool_calls.count(), 2);
     assert_eq!(checked.warnings(), [""; 0]);
+}
+
+#[test]
+fn a_failure_is_confirmed_with_other_questions() {
+    let mut checked = CheckedFleet::serving(2);
+    checked.break_engine(1);
+    checked.attempts.clear();
+    while checked.remedy(1).is_none() {
+        checked.tick();
+    }
+
+    let is_own = |attempt: &&CheckAttempt| attempt.fence.replica.0 == 1 && attempt.check == QuickCheck::Chat;
+    let questions: Vec<u8> = checked.attempts.iter().filter(is_own).map(|attempt| attempt.question).collect();
+    assert_eq!(questions, [0, 1, 2]);
+}
+
+#[test]
+fn a_sound_model_that_often_misses_the_tool_call_keeps_its_engine_and_its_caches_for_a_month() {
+    const MONTH: Duration = Duration::from_hours(30 * 24);
+
+    for (permille, replicas) in [(100, 1), (200, 2), (500, 2)] {
+        let mut checked = CheckedFleet::serving(replicas);
+        checked.faults.extend([1, 2].map(|id| (id, Fault::MissesCalls(permille))));
+
+        // The fleet stays as it is, so only the checks run. Each interval brings the next attempt at both.
+        while checked.fleet.now < MONTH {
+            checked.fleet.now += INTERVAL;
+            checked.run_checks();
+            assert_eq!([checked.remedy(1), checked.remedy(2)], [None; 2], "with {permille} misses in 1,000");
+        }
+
+        assert!(checked.attempts.len() > 200_000, "{}", checked.attempts.len());
+        assert_eq!(checked.warnings(), [""; 0]);
+
+        let events = checked.fleet.events();
+        assert_eq!(events.iter().filter(|event| event.contains("tool call check only sometimes")).count(), 1);
+    }
+}
+
+#[test]
+fn random_text_is_found_also_after_both_checks_have_wavered() {
+    let mut checked = CheckedFleet::serving(2);
+    checked.faults.insert(1, Fault::Script(QuickCheck::ALL.map(|check| (check, vec![MISSED])).into()));
+    checked.run(30);
+
+    let version = checked.fleet.state.replicas()[&ReplicaId(1)].model.clone();
+    assert!(QuickCheck::ALL.iter().all(|check| checked.fleet.state.is_unreliable(&version, *check)));
+
+    checked.faults.insert(1, Fault::RandomText(Generation(1)));
+    checked.run(180);
+    assert_eq!((checked.restarts(), checked.routed()), (vec![1, 0], vec![1, 2]));
+}
+
+#[test]
+fn a_replica_that_misses_every_tool_call_is_restarted_unless_it_is_the_last() {
+    let mut only = CheckedFleet::serving(1);
+    only.faults.insert(1, Fault::MissesCalls(1000));
+    for _ in 0..600 {
+        only.tick();
+        assert_eq!(only.routed(), [1]);
+    }
+    assert_eq!(only.remedy(1), Some(Remedy::Report(RestartObstacle::LastReplica)));
+
+    let mut two = CheckedFleet::serving(2);
+    two.faults.insert(1, Fault::MissesCalls(1000));
+    two.run(300);
+    assert_eq!((two.restarts(), two.routed()), (vec![1, 0], vec![2]));
 }
 
 #[test]
@@ -322,6 +430,22 @@ fn a_far_slower_replica_loses_its_conversations_until_it_keeps_pace() {
     checked.paces.insert(2, (1, 15));
     checked.run(60);
     assert_eq!((checked.restarts(), checked.routed()), (vec![0, 0, 0], vec![1, 2, 3]));
+}
+
+#[test]
+fn a_replica_on_another_kind_of_gpu_is_not_compared() {
+    let mut fleet = Fleet::new(&[1, 1]);
+    let mut slower = rank_server(1);
+    slower.gpus[0].name = "L40S".to_owned();
+    register(&mut fleet.state, 2, slower);
+
+    let mut checked = CheckedFleet::deployed_on(fleet, 2);
+    checked.run(15);
+    checked.paces.extend([(1, (8, 20)), (2, (8, 200))]);
+    checked.run(120);
+
+    assert_eq!(checked.routed().len(), 2);
+    assert_eq!(checked.warnings(), [""; 0]);
 }
 
 #[test]
@@ -383,6 +507,9 @@ proptest! {
             let is_broken = faults.get(&id) == Some(&Fault::Gpu) || (may_restart.contains(&id) && restarts == 0);
             prop_assert_eq!(checked.remedy(id).is_some(), is_broken, "replica {}: {:#?}", id, checked.warnings());
         }
-        prop_assert_eq!(checked.routed().len(), replicas as usize);
+
+        let all: Vec<u64> = (1..=u64::from(replicas)).collect();
+        let sound: Vec<u64> = all.iter().copied().filter(|id| checked.remedy(*id).is_none()).collect();
+        prop_assert_eq!(checked.routed(), if sound.is_empty() { all } else { sound });
     }
 }

@@ -4,11 +4,12 @@
 //! The name of a version, or else of its model, gives its fault: `crashes…` fails to start, `errs…` fails every second request,
 //! `hangs…` answers none, and `flaky` fails its first two starts. One that ends in `sglang` needs its prefill replicas.
 //! `rejects…` refuses every adapter, `offline…` cannot download one, and the prefill replicas of `split-crashes…` fail to start.
-//! `toolless…` fails the check of tool calls, `babbles…` that of chats, and `shaky…` two attempts at each. `garbles…` breaks half of its
+//! `toolless…` fails the check of tool calls, `babbles…` that of chats, and `shaky…` two questions of each. `garbles…` breaks half of its
 //! tool calls, and `slow…` takes twice the time for a token. `dies…` crashes a second after each start, and `image…` has an image that
 //! nodes must pull.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
@@ -18,11 +19,16 @@ use helixflow_model::{
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
-use helixflow_policy::placement::{FailureLog, PlacementInputs, VerdictWait, engine_obstacles, plan};
+use helixflow_policy::health::{Observations, ReplicaStatuses};
+use helixflow_policy::placement::{
+    FailureLog, PlacementInputs, PlanObstacles, VerdictWait, engine_obstacles, plan,
+};
 use helixflow_policy::power::{PoweredNode, supply_limits};
+use helixflow_policy::replica_checks::{CheckAttempt, CheckMonitor, CheckOutcome};
 use helixflow_policy::rollout::RolloutMonitor;
+use helixflow_policy::routing::TimedReport;
 use helixflow_policy::state::{
-    ClusterState, Command, CommandOutcome, Deployment, DueCheck, ModelKey, QuickCheck, Replica,
+    ClusterState, Command, CommandOutcome, Deployment, ModelKey, QuickCheck, Replica, Symptom,
 };
 
 use crate::deploy::deploy;
@@ -62,11 +68,14 @@ impl Engine {
             self.counts.plus(RequestCounts { tool_calls: 1, broken_tool_calls: is_broken.into(), ..timing });
     }
 
-    fn check(&self, due: &DueCheck) -> Option<String> {
-        let fault = if due.check == QuickCheck::Chat { "babbles" } else { "toolless" };
-        let fails =
-            self.has_fault(fault) || self.has_fault("hangs") || (self.has_fault("shaky") && due.attempt < 2);
-        fails.then(|| "it wrote text".to_owned())
+    fn check(&self, attempt: CheckAttempt) -> CheckOutcome {
+        let fault = if attempt.check == QuickCheck::Chat { "babbles" } else { "toolless" };
+
+        if self.has_fault(fault) || (self.has_fault("shaky") && attempt.question < 2) {
+            CheckOutcome::Failed(Symptom::WrongAnswer, "it wrote text".to_owned())
+        } else {
+            CheckOutcome::Passed
+        }
     }
 
     fn run(&mut self, fence: Fence, start_ticks: u32) {
@@ -141,8 +150,14 @@ impl Engine {
     }
 }
 
+/// Returns the reports with an age of zero.
+pub(crate) fn just_received(reports: BTreeMap<NodeId, NodeReport>) -> BTreeMap<NodeId, TimedReport> {
+    let timed = |(node, report)| (node, TimedReport { report: Arc::new(report), age: Duration::ZERO });
+    reports.into_iter().map(timed).collect()
+}
+
 /// Returns a number below 1,000 from a linear congruential generator.
-fn draw(state: &mut u64) -> u64 {
+pub(crate) fn draw(state: &mut u64) -> u64 {
     *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
     (*state >> 33) % 1000
 }
@@ -172,13 +187,15 @@ pub(crate) struct Fleet {
     pub(crate) silent: BTreeSet<NodeId>,
     pub(crate) monitor: ScalingMonitor,
     rollouts: RolloutMonitor,
+    /// Runs only the checks of rollouts; `None` if the test has a monitor of its own.
+    pub(crate) rollout_checks: Option<CheckMonitor>,
     verdict_wait: VerdictWait,
     failures: FailureLog,
     /// Since when each lost node is lost.
     lost_at: BTreeMap<NodeId, Duration>,
     pub(crate) now: Duration,
     /// The replicas that the last plan could not place.
-    pub(crate) shortfalls: Vec<String>,
+    pub(crate) obstacles: PlanObstacles,
     /// The requests that lost their replica.
     pub(crate) interrupted: usize,
     /// Those of them whose version had no other replica to continue them.
@@ -201,7 +218,16 @@ impl Fleet {
     pub(crate) fn new(gpus: &[u32]) -> Self {
         let mut state = fleet(&gpus.iter().copied().map(rank_server).collect::<Vec<_>>());
         register(&mut state, 1, "a");
-        Self { state, start_ticks: 6, request_ticks: 4, fewest_ready: u32::MAX, ..Self::default() }
+
+        let rollout_checks = Some(CheckMonitor::new(Duration::ZERO));
+        Self {
+            state,
+            rollout_checks,
+            start_ticks: 6,
+            request_ticks: 4,
+            fewest_ready: u32::MAX,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn deploy(&mut self, name: &str, spec: DeploymentSpec) {
@@ -218,6 +244,9 @@ impl Fleet {
 
     pub(crate) fn elect(&mut self) {
         (self.monitor, self.rollouts, self.failures, self.verdict_wait) = Default::default();
+        if let Some(monitor) = &mut self.rollout_checks {
+            *monitor = CheckMonitor::new(Duration::ZERO);
+        }
     }
 
     /// Runs for some seconds, and returns the placed replicas of each model.
@@ -485,16 +514,21 @@ impl Fleet {
         reports
     }
 
-    /// Makes one attempt at each due check whose version has a replica that answers.
-    fn run_checks(&mut self) {
-        for due in self.state.due_checks().collect::<Vec<_>>() {
-            let is_heard = |(fence, _): &(&Fence, &Engine)| {
-                !self.silent.contains(&self.state.replicas()[&fence.replica].shards[0].node)
-            };
-            let failure = self.serving(&due.version).find(is_heard).map(|(_, engine)| engine.check(&due));
-            if let Some(failure) = failure {
-                assert_eq!(apply(&mut self.state, due.outcome(failure)), CommandOutcome::Applied);
-            }
+    /// Makes the attempts that are due at the replicas that answer, and records the verdicts.
+    fn run_checks(&mut self, reports: &BTreeMap<NodeId, NodeReport>) {
+        let Some(monitor) = &mut self.rollout_checks else { return };
+
+        let shards = reports.values().flat_map(|report| &report.replicas);
+        let heads = shards.filter(|shard| shard.phase == ShardPhase::Ready && !shard.is_follower());
+        monitor.observe(&self.state, heads, self.now);
+
+        for attempt in monitor.start_due(&self.state, 32, self.now) {
+            monitor.record(attempt, self.engines[&attempt.fence].check(attempt), self.now);
+        }
+
+        for (fence, verdict) in monitor.verdicts(&self.state, self.now) {
+            let outcome = apply(&mut self.state, Command::RecordVerdict { fence, verdict });
+            assert!(matches!(outcome, CommandOutcome::Applied | CommandOutcome::Unchanged), "{outcome:?}");
         }
     }
 
@@ -516,8 +550,8 @@ impl Fleet {
             reports.values().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
         let awaiting_generation = shards.clone().filter_map(|(shard, _)| shard.restart_request()).collect();
 
-        let decode_only = shards.clone().filter(|(shard, _)| shard.role == Some(ReplicaRole::DecodeOnly));
-        let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
+        let decode_only = shards.filter(|(shard, _)| shard.role == Some(ReplicaRole::DecodeOnly));
+        let timed = just_received(reports.clone());
         let nodes = PoweredNode::all(&self.state, |node| Some((reports.get(&node)?, Duration::ZERO)));
 
         let verdicts: Vec<_> = reports.keys().map(|node| (*node, self.verdicts_of(*node))).collect();
@@ -527,7 +561,6 @@ impl Fleet {
             engine_obstacles: engine_obstacles(&self.state, &verdicts),
             power: supply_limits(self.state.power(), &nodes),
             live: reports.keys().copied().collect(),
-            ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),
             awaiting_generation,
             ended_groups: self
                 .engines
@@ -541,12 +574,12 @@ impl Fleet {
             backing_off: self.failures.backing_off(self.now),
             ..Default::default()
         }
-        .without_withdrawn(&self.state);
+        .with_statuses(&ReplicaStatuses::derive(&self.state, Observations::of_reports(&timed)));
 
         self.verdict_wait.hold(&self.state, &mut inputs, self.now);
         self.monitor.observe(&self.state, &mut inputs, reports.values(), self.now);
         let planned = plan(&self.state, &inputs);
-        self.shortfalls = planned.shortfalls.iter().map(ToString::to_string).collect();
+        self.obstacles = planned.obstacles();
         let mut steps =
             self.rollouts.steps(&self.state, &inputs, &planned, |node| reports.get(&node), self.now);
         steps.extend(self.monitor.steps(&self.state, &planned, self.now));
@@ -560,6 +593,6 @@ impl Fleet {
             has_rolled_back |= matches!(command, Command::RollBack { .. });
         }
 
-        self.run_checks();
+        self.run_checks(&reports);
     }
 }

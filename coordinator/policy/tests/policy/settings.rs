@@ -29,10 +29,8 @@ fn only_in(name: &str) -> VersionSettings {
 
 /// Every node is live, and every replica ready.
 fn observed(state: &ClusterState) -> PlacementInputs {
-    let ready = state.replicas().iter().flat_map(|(id, replica)| {
-        let fence = Fence { replica: *id, generation: replica.generation };
-        replica.shards.iter().map(move |shard| (fence, shard.node))
-    });
+    let ready =
+        state.replicas().iter().map(|(id, replica)| Fence { replica: *id, generation: replica.generation });
     PlacementInputs {
         live: state.nodes().keys().copied().collect(),
         ready: ready.collect(),

@@ -54,7 +54,7 @@ fn step_in_silence(state: &mut ClusterState, node: u64, seconds: u64) -> Vec<Str
 }
 
 fn still_loading(mut observed: PlacementInputs, replica: u64) -> PlacementInputs {
-    observed.ready.retain(|(fence, _)| fence.replica.0 != replica);
+    observed.ready.retain(|fence| fence.replica.0 != replica);
     observed
 }
 

@@ -440,6 +440,8 @@ fn any_verdict() -> impl Strategy<Value = helixflow_policy::state::ReplicaVerdic
         ReplicaVerdict::Recovered,
         ReplicaVerdict::Slow(5),
         ReplicaVerdict::KeepsPace,
+        ReplicaVerdict::VersionFails(QuickCheck::ToolCall, "it wrote text".to_owned()),
+        ReplicaVerdict::Unreliable(QuickCheck::Chat),
     ])
 }
 

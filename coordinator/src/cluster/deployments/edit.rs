@@ -58,6 +58,7 @@ impl Editor<'_> {
         if let Command::ApplyDeployments { changes, .. } = &mut command {
             for change in changes.values_mut() {
                 change.options.allows_downtime = request.allows_downtime;
+                change.options.skips_checks = request.skips_quick_checks;
                 change.options.resumes = request.resumes;
             }
         }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{ModelId, Recipe};
+use helixflow_policy::health::ReplicaStatuses;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -23,6 +24,7 @@ use helixflow_proto::v1::{
     RollBackDeploymentRequest, RollBackDeploymentResponse, SetRecipeRequest, SetRecipeResponse,
 };
 use helixflow_raft::Consistency;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use self::edit::Editor;
@@ -121,7 +123,14 @@ impl DeploymentService for Deployments {
             proposes_caches: request.propose_caches,
         };
 
-        let (command, deployments) = Box::pin(resolver.resolve(&state, request)).await?;
+        let skips_checks = request.skip_quick_checks;
+        let (mut command, deployments) = Box::pin(resolver.resolve(&state, request)).await?;
+        if let Command::ApplyDeployments { changes, .. } = &mut command {
+            for change in changes.values_mut() {
+                change.options.skips_checks = skips_checks;
+            }
+        }
+
         let change = Change { command, deployments, dry_run, budgets };
 
         match self.commit(&state, change, &context).await? {
@@ -164,10 +173,18 @@ impl DeploymentService for Deployments {
         let state = self.plan.raft.read(consistency, context.clone()).await?.state;
 
         // During an election nobody knows what blocks a deployment, but the rest is still true.
-        let shortfalls = self.plan.shortfalls(&context).await.unwrap_or_default();
+        let obstacles = self.plan.obstacles(&context).await.unwrap_or_default();
+
         let reports = Arc::clone(&self.plan.reports.borrow());
-        let sources =
-            status::Sources { state: &state, reports: &reports, shortfalls: &shortfalls, lease: self.lease };
+        let timed = reports.timed(Instant::now());
+        let statuses = ReplicaStatuses::derive(&state, reports.observations(&timed, self.lease));
+
+        let sources = status::Sources {
+            state: &state,
+            reports: &reports,
+            statuses: &statuses,
+            shortfalls: &obstacles.shortfalls,
+        };
         Ok(Response::new(ListDeploymentsResponse { deployments: sources.deployments() }))
     }
 

@@ -1,18 +1,15 @@
-//! The status of each deployment, from the state, this coordinator's reports and the leader's last plan.
+//! The status of each deployment, from the state, the statuses of its replicas and the leader's last plan.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{Fence, ModelId, PoolRole, ReplicaRole, ShardPhase, ShardReport};
+use helixflow_model::{ModelId, PoolRole};
 use helixflow_policy::adapter_fit::check_base;
-use helixflow_policy::placement::{EngineObstacle, ShortfallReason, engine_obstacles};
-use helixflow_policy::state::{
-    ClusterState, Deployment, ModelKey, ReplicaPool, RolloutPhase, Shard, StartStatus,
-};
+use helixflow_policy::health::{Condition, Phase, ReplicaStatuses};
+use helixflow_policy::placement::{EngineObstacle, Shortfall, engine_obstacles};
+use helixflow_policy::state::{ClusterState, Deployment, ModelKey, ReplicaPool, RolloutPhase, StartStatus};
 use helixflow_proto::convert::deployment_to_wire;
-use helixflow_proto::v1::{self, DeploymentStatus};
-use tokio::time::Instant;
+use helixflow_proto::v1::{self, DeploymentStatus, ObstacleKind, ServingVersion};
 
 /// The most nodes whose reasons an obstacle quotes.
 const MAX_UNFIT_NODES: usize = 8;
@@ -21,26 +18,44 @@ const MAX_UNFIT_NODES: usize = 8;
 pub(super) struct Sources<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) reports: &'a NodeReports,
-    pub(super) shortfalls: &'a [String],
-    pub(super) lease: Duration,
+    pub(super) statuses: &'a ReplicaStatuses<'a>,
+    pub(super) shortfalls: &'a [Shortfall],
 }
 
-/// The replicas of one version.
+/// The replicas of one version, or of several together.
 #[derive(Default)]
 struct Replicas<'a> {
     ready: u32,
+    /// Whether a replica is expected to become ready by itself.
     is_starting: bool,
-    /// Whether the decode replicas require a prefill replica.
-    need_prefill: bool,
+    /// Whether a replica waits for a prefill replica.
+    lacks_prefill: bool,
+    /// The errors of the replicas that have failed.
     failures: BTreeSet<&'a str>,
+    /// A sentence about a replica that runs, but gets no requests until an admin acts.
+    unwell: Option<String>,
 }
 
 impl Replicas<'_> {
     fn add(&mut self, other: &Self) {
         self.ready += other.ready;
         self.is_starting |= other.is_starting;
-        self.need_prefill |= other.need_prefill;
+        self.lacks_prefill |= other.lacks_prefill;
         self.failures.extend(&other.failures);
+        self.unwell = self.unwell.take().or_else(|| other.unwell.clone());
+    }
+}
+
+/// Why a deployment does not settle without an admin or a request.
+#[derive(Default)]
+struct Obstacle {
+    kind: ObstacleKind,
+    text: String,
+}
+
+impl Obstacle {
+    fn other(text: String) -> Self {
+        Self { kind: ObstacleKind::Unspecified, text }
     }
 }
 
@@ -59,16 +74,21 @@ impl<'a> Sources<'a> {
             }
 
             let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
-            let mut status = self.status(name, deployment, &own, &others);
+            let serving_versions = self.serving_versions(name, &deployment, &replicas);
+            let mut status =
+                DeploymentStatus { serving_versions, ..self.status(name, deployment, &own, &others) };
+
             if let Some(ReplicaPool { key: pool, spec, .. }) = self.state.pool_of(&key, PoolRole::Prefill) {
                 let none = Replicas::default();
                 let prefill = replicas.get(pool).unwrap_or(&none);
+
                 if prefill.ready < spec.replicas
-                    && (status.is_settled || (own.need_prefill && prefill.ready == 0))
+                    && (status.is_settled || (own.lacks_prefill && prefill.ready == 0))
                 {
+                    let obstacle = self.obstacle(|short| short == pool, prefill, None).unwrap_or_default();
                     status.is_settled = false;
-                    status.obstacle =
-                        self.shortfall(&format!("{pool} lacks "), prefill, None).unwrap_or_default();
+                    status.obstacle = obstacle.text;
+                    status.set_obstacle_kind(obstacle.kind);
                 }
             }
 
@@ -92,36 +112,63 @@ impl<'a> Sources<'a> {
     }
 
     fn replicas(&self) -> BTreeMap<&'a ModelKey, Replicas<'a>> {
-        let now = Instant::now();
         let mut all = BTreeMap::<_, Replicas<'_>>::new();
-        for (id, replica) in self.state.replicas() {
-            let fence = Fence { replica: *id, generation: replica.generation };
-            let report = |shard: &Shard| {
-                let received = self
-                    .reports
-                    .get(shard.node)
-                    .filter(|received| now.saturating_duration_since(received.at) < self.lease)?;
-                received.report.replicas.iter().find(|report| report.fence == fence)
-            };
 
-            let reports: Vec<Option<&ShardReport>> = replica.shards.iter().map(report).collect();
+        for (replica, status) in self.state.replicas().values().zip(self.statuses.placed()) {
             let replicas = all.entry(&replica.model).or_default();
-            if let Some(failed) = reports.iter().flatten().find(|report| report.phase == ShardPhase::Failed) {
-                replicas.failures.insert(&failed.detail);
-            } else if reports
-                .iter()
-                .all(|report| report.is_some_and(|report| report.phase == ShardPhase::Ready))
-            {
+            if status.is_ready() {
                 replicas.ready += 1;
-                replicas.need_prefill |=
-                    reports.iter().flatten().any(|report| report.role == Some(ReplicaRole::DecodeOnly));
-            } else {
-                replicas.is_starting |=
-                    !replica.shards.iter().any(|shard| self.state.is_node_lost(shard.node));
+                continue;
+            }
+
+            if let Some(condition) = status.condition_for_admin() {
+                replicas.unwell = Some(format!("{} of {} {condition}", status.fence.replica, status.pool));
+                continue;
+            }
+
+            match status.blocking_condition() {
+                Some(Condition::EngineFailed { error, .. }) => {
+                    replicas.failures.insert(error);
+                }
+                Some(Condition::PrefillMissing) => replicas.lacks_prefill = true,
+                Some(Condition::NodeLost(_) | Condition::ScalingDown) => {}
+                _ => replicas.is_starting |= status.phase() != Phase::Failed,
             }
         }
 
         all
+    }
+
+    /// Returns the versions of a model that have a ready replica, the newest first.
+    fn serving_versions(
+        &self,
+        name: &ModelId,
+        deployment: &Deployment,
+        replicas: &BTreeMap<&ModelKey, Replicas<'_>>,
+    ) -> Vec<ServingVersion> {
+        let mut serving = Vec::new();
+
+        for (key, _) in self.state.versions(name) {
+            let ready_replicas = replicas.get(key).map_or(0, |replicas| replicas.ready);
+            if ready_replicas == 0 {
+                continue;
+            }
+
+            let template = match &deployment.previous {
+                _ if deployment.version == key.version => Some(&deployment.spec.template),
+                Some(previous) if previous.version == key.version => Some(&previous.template),
+                _ => None,
+            };
+            serving.push(ServingVersion {
+                version: key.version.clone(),
+                model: template.map(|template| template.model.clone()).unwrap_or_default(),
+                image: template.and_then(|template| template.launch.image.clone()).unwrap_or_default(),
+                ready_replicas,
+                traffic_percent: self.state.version_settings(key).traffic.0.into(),
+            });
+        }
+
+        serving
     }
 
     /// Returns why a deployment does not settle without an admin or a request.
@@ -131,7 +178,7 @@ impl<'a> Sources<'a> {
         deployment: &Deployment,
         own: &Replicas<'_>,
         others: &Replicas<'_>,
-    ) -> Option<String> {
+    ) -> Option<Obstacle> {
         let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
         let is_paused = deployment.paused_at().is_some();
         let error = if let StartStatus::Failed(error) = &deployment.start {
@@ -149,17 +196,25 @@ impl<'a> Sources<'a> {
                     key.version
                 )
             };
-            return error.or_else(|| (!is_due).then(stopped));
+            return error.or_else(|| (!is_due).then(stopped)).map(Obstacle::other);
         }
 
         // A paused canary waits for the old version.
-        let (start, side) = if is_paused && others.ready == 0 {
-            (format!("{name} version "), others)
+        let obstacle = if is_paused && others.ready == 0 {
+            self.obstacle(|short| short.id == *name, others, error.as_deref())?
         } else {
-            (format!("{key} lacks "), own)
+            self.obstacle(|short| *short == key, own, error.as_deref())?
         };
-        let shortfall = self.shortfall(&start, side, error.as_deref())?;
-        Some([vec![shortfall], self.unfit_engines(&key)].concat().join("\n"))
+
+        let unfit = self.unfit_engines(&key);
+        if unfit.is_empty() || obstacle.kind != ObstacleKind::NoRoom {
+            return Some(obstacle);
+        }
+
+        Some(Obstacle {
+            kind: ObstacleKind::UnfitEngines,
+            text: format!("{}\n{}", obstacle.text, unfit.join("\n")),
+        })
     }
 
     /// Returns the reasons of the first nodes whose engines cannot run a version.
@@ -176,30 +231,38 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the failure of an adapter that holds up the rollout of its base.
-    fn awaited_adapter(&self, base: &ModelId) -> Option<String> {
+    fn awaited_adapter(&self, base: &ModelId) -> Option<Obstacle> {
         self.state.adapters().values().filter(|adapter| adapter.base == *base).find_map(|adapter| {
             let version = self.state.untried_version(adapter)?;
             let failure = adapter.health.failure.as_ref()?;
-            Some(format!(
+            let text = format!(
                 "{base} version {version} waits for the adapter {}, which cannot be loaded {failure}",
                 adapter.name
-            ))
+            );
+            Some(Obstacle { kind: ObstacleKind::Adapter, text })
         })
     }
 
-    /// Returns the lasting shortfall with this beginning, and the errors of its replicas.
-    fn shortfall(&self, start: &str, side: &Replicas<'_>, error: Option<&str>) -> Option<String> {
-        let is_lasting = |text: &&String| {
-            ShortfallReason::TEMPORARY.iter().all(|reason| !text.ends_with(&reason.to_string()))
+    /// Returns why some pools get no further ready replica: their lasting shortfall with the errors of their replicas, or else a replica
+    /// that needs an admin.
+    fn obstacle(
+        &self,
+        is_meant: impl Fn(&ModelKey) -> bool,
+        side: &Replicas<'_>,
+        error: Option<&str>,
+    ) -> Option<Obstacle> {
+        if side.is_starting {
+            return None;
+        }
+
+        let mut lasting = self.shortfalls.iter().filter(|shortfall| !shortfall.reason.is_temporary());
+        let Some(shortfall) = lasting.find(|shortfall| is_meant(&shortfall.model)) else {
+            return Some(Obstacle { kind: ObstacleKind::UnwellReplica, text: side.unwell.clone()? });
         };
-        let shortfall = self
-            .shortfalls
-            .iter()
-            .filter(|text| text.starts_with(start) && !side.is_starting)
-            .find(is_lasting)?;
 
         let errors = side.failures.iter().copied().chain(error.filter(|_| side.failures.is_empty()));
-        Some(errors.fold(shortfall.clone(), |text, error| format!("{text}\n{error}")))
+        let text = errors.fold(shortfall.to_string(), |text, error| format!("{text}\n{error}"));
+        Some(Obstacle { kind: ObstacleKind::NoRoom, text })
     }
 
     fn status(
@@ -209,8 +272,9 @@ impl<'a> Sources<'a> {
         replicas: &Replicas<'_>,
         others: &Replicas<'_>,
     ) -> DeploymentStatus {
-        let lacks_verdict = self.state.due_checks_of(name).next().is_some()
-            || (deployment.failed_check().is_some() && deployment.findings.regression.is_none());
+        let is_undecided =
+            |key: &ModelKey| self.state.has_open_checks(key) || self.state.rejection(key).is_some();
+        let lacks_verdict = self.state.versions(name).into_iter().any(|(key, _)| is_undecided(key));
         let awaits_checks = deployment.paused_at().is_some() && replicas.ready > 0 && lacks_verdict;
         let is_settled = deployment.is_settled(replicas.ready, others.ready) && !awaits_checks;
 
@@ -230,6 +294,12 @@ impl<'a> Sources<'a> {
 
         let halt_reason = deployment.halt_reason().map(str::to_owned);
         let halt = halt_reason.as_ref().map(|reason| format!("the rollout is halted, because {reason}"));
+        let obstacle = halt
+            .map(Obstacle::other)
+            .or(blocked_reason)
+            .or_else(|| self.awaited_adapter(name))
+            .unwrap_or_default();
+
         let version =
             self.state.models().get(&ModelKey { id: name.clone(), version: deployment.version.clone() });
 
@@ -242,7 +312,9 @@ impl<'a> Sources<'a> {
             previous_version: deployment.previous.map(|previous| previous.version).unwrap_or_default(),
             rollout: rollout.into(),
             is_settled,
-            obstacle: halt.or(blocked_reason).or_else(|| self.awaited_adapter(name)).unwrap_or_default(),
+            obstacle: obstacle.text,
+            obstacle_kind: obstacle.kind.into(),
+            serving_versions: Vec::new(),
             rollback_reason: deployment.rollback_reason.unwrap_or_default(),
             regression: deployment.findings.regression.unwrap_or_default(),
         }

@@ -4,7 +4,7 @@ import { Refusal, get, post } from "./api.js";
 import { ask } from "./dialog.js";
 import { element, say } from "./dom.js";
 import { alarms, overview, remember } from "./overview.js";
-import { actions, alarm, button, command, empty, table } from "./widgets.js";
+import { actions, alarm, button, command, empty, sentence, table } from "./widgets.js";
 
 const DUTIES = { "no-new-shards": "cordoned", drain: "draining" };
 
@@ -27,9 +27,12 @@ export const cluster = {
   },
 };
 
-function state(node) {
+function state(node, waits) {
   const duty = node.operator_duty === "drain" && node.replicas.length === 0 ? "drained" : DUTIES[node.operator_duty];
-  return node.health === "live" && !duty ? "live" : alarm([node.health !== "live" && node.health, duty].filter(Boolean).join(", "));
+  const health = node.health === "live" && !duty ? "live" : alarm([node.health !== "live" && node.health, duty].filter(Boolean).join(", "));
+
+  const reasons = waits.filter((wait) => wait.node === node.id);
+  return [health, ...reasons.map((wait) => element("p", { class: "progress" }, sentence(wait.message)))];
 }
 
 const change = (verb, title, text, done) => (id) => ask({
@@ -48,7 +51,7 @@ export const nodes = {
       ["Node", (node) => `node-${node.id}`],
       ["Host", (node) => node.host ?? "–"],
       ["Region", (node) => [node.region, node.zone].filter(Boolean).join(" / ")],
-      ["State", state],
+      ["State", (node) => state(node, status.waits)],
       ["GPUs", ({ boards }) => (boards.length > 0 ? `${boards.length} × ${boards[0].name}` : "none")],
       ["Models", (node) => [...new Set(node.replicas.map((replica) => replica.model))].join(", ") || "none"],
       ["Actions", (node) => actions(`node-${node.id}`,

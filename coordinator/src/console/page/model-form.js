@@ -37,7 +37,7 @@ import { command, problems, table, whole } from "./widgets.js";
  * @property {string[]} rollouts
  * @property {string[]} blocked
  *
- * @typedef {{ name: string, version: string, model: string, image: string }} ServedModel
+ * @typedef {{ name: string, version: string, model: string, image: string, canary_percent: number | null }} ServedModel
  */
 
 /** The pause before an edit is sent again. The node itself holds each call for a while. */
@@ -53,6 +53,7 @@ const ENGINE_OPTIONS = [
   { name: "gpus", label: "GPUs for each replica", hint: "Such as 4, or 0.25", inputmode: "decimal" },
   { name: "context", label: "Context in tokens", type: "number", min: 1 },
 ];
+export const DOWNTIME = { name: "downtime", label: "Downtime", hint: "If no GPU is spare", options: { "": "Never", allowed: "Allowed this once" } };
 const ARGUMENTS = { name: "engine_args", label: "Engine arguments", hint: "As in a shell; the nodes must allow their flags", class: "wide" };
 
 /** @param {number} bytes */
@@ -180,7 +181,7 @@ export function askToAdd() {
  * Opens the form for another version of a model. It is refused if a colleague rolls one out first, since the dry run would be outdated.
  * @param {ServedModel} served
  */
-export function askToRollOut({ name, version, model, image }) {
+export function askToRollOut({ name, version, model, image, canary_percent: canaryPercent }) {
   /** @param {FormValues} values */
   const toRollout = (values) => ({ ...toEdit(values), name, version });
 
@@ -190,8 +191,8 @@ export function askToRollOut({ name, version, model, image }) {
     fields: [
       { ...MODEL, hint: `${MODEL_HINT}. It is ${model} now.` },
       image ? { ...IMAGE, hint: `It is ${image} now. With “${NO_IMAGE}”, each node runs its own.` } : IMAGE,
-      { name: "traffic", label: "Percent of the requests", hint: "Below 100, it stays a canary", type: "number", min: 1, max: 100, value: 100 },
-      { name: "downtime", label: "Downtime", hint: "If no GPU is spare", options: { "": "Never", allowed: "Allowed this once" } },
+      { name: "traffic", label: "Percent of the requests", hint: "Below 100, it stays a canary", type: "number", min: 1, max: 100, required: "", value: canaryPercent ?? 100 },
+      DOWNTIME,
       ...ENGINE_OPTIONS,
       ARGUMENTS,
     ],

@@ -1,6 +1,7 @@
 // Turns a status, as /v1/status gives it, into elements: totals, problems, regions with their nodes and GPUs, and models.
 
 import { element } from "./dom.js";
+import { sentence } from "./widgets.js";
 
 /** Reports arrive at least once a second. The load in older ones may no longer be true. */
 const OLD_MS = 5000;
@@ -99,7 +100,7 @@ function problem({ name, severity: level, since_unix_ms: since, cause, next_step
   ]);
 }
 
-/** Lists the problems, and then the shortfalls that no problem names. */
+/** Lists the problems, then the shortfalls that no problem names, and then the work that waits. */
 function problems(status) {
   const isNamed = (shortfall) => status.problems.some(({ cause }) => cause.includes(shortfall));
   const shortfalls = status.shortfalls.filter((shortfall) => !isNamed(shortfall));
@@ -107,6 +108,7 @@ function problems(status) {
   const items = [
     ...status.problems.map(problem),
     ...shortfalls.map((shortfall) => element("li", {}, `Not placed: ${shortfall}`)),
+    ...status.waits.map((wait) => element("li", {}, sentence(wait.message))),
   ];
   return items.length > 0 && element("ul", { class: "problems" }, items);
 }
@@ -229,17 +231,27 @@ function place(status, id, report) {
   return indices.length > 0 ? `node-${id} GPU ${indices.join(",")}` : `node-${id}`;
 }
 
+/** Describes a replica by its status. While it starts, its nodes' reports have the progress. */
+function replicaState({ phase, is_ready: isReady, conditions }, reports) {
+  if (phase === "running" || phase === "unknown") {
+    const messages = conditions.map((condition) => `it ${condition.message}`).join("; ");
+    return [isReady ? "ready" : "not ready", messages].filter(Boolean).join(": ");
+  }
+
+  const waiting = reports.find((report) => report?.phase !== "ready");
+  const detail = waiting?.last_error ? `${waiting.last_error} (failed attempts: ${waiting.failed_attempts})` : waiting?.detail;
+  return [waiting?.phase ?? "placed", detail].filter(Boolean).join(": ");
+}
+
 function replica(status, placed) {
   const reports = placed.nodes.map((id) => status.nodes.find((node) => node.id === id)?.replicas
     .find((one) => one.id === placed.id && one.generation === placed.generation));
   const [first] = reports;
-  const waiting = reports.find((one) => one?.phase !== "ready");
-  const phase = reports.every((one) => one?.phase === "ready") ? "ready" : waiting?.phase ?? "placed";
   const used = first?.kv_pages_total > 0 ? `${round(100 - (100 * first.kv_pages_free) / first.kv_pages_total)} %` : "–";
-  const detail = waiting?.last_error ? `${waiting.last_error} (failed attempts: ${waiting.failed_attempts})` : waiting?.detail;
   const isGroup = reports.some((one) => one?.ranks > 1);
   const places = placed.nodes.map((id, shard) => `${isGroup ? `member ${shard}: ` : ""}${place(status, id, reports[shard])}`);
-  const cells = [places.join("; "), [phase, detail].filter(Boolean).join(": ")];
+  const engine = first?.engine_version ? ` (engine ${first.engine_version})` : "";
+  const cells = [places.join("; ") + engine, replicaState(placed.status, reports)];
   const numbers = [first?.active ?? "–", first?.queued ?? "–"];
   const extra = [first ? round(load([first]).speed, 1) : "–", used];
   return element("tr", {},
@@ -269,6 +281,14 @@ function model(status, served) {
       element("tbody", {}, served.replicas.map((placed) => replica(status, placed)))));
 }
 
+/** Returns the versions without those that are only kept for a rollback. A stopped model keeps its newest one. */
+function versionsInUse(versions) {
+  const isInUse = (version) => version.replicas_wanted > 0 || version.replicas.length > 0;
+  const isNewest = (version) => versions.findLast((other) => other.id === version.id) === version;
+
+  return versions.filter((version) => isInUse(version) || isNewest(version));
+}
+
 /** Returns the view of the whole cluster. */
 export function overview(status) {
   const regions = new Set([...status.coordinators, ...status.nodes].map((one) => one.region));
@@ -276,6 +296,6 @@ export function overview(status) {
     totals(status), leader(status), problems(status),
     ...[...regions].sort().map((name) => region(status, name)),
     element("section", {}, element("h3", {}, "Models"),
-      status.models.length > 0 ? status.models.map((one) => model(status, one)) : element("p", { class: "soft" }, "No model is served.")),
+      status.models.length > 0 ? versionsInUse(status.models).map((version) => model(status, version)) : element("p", { class: "soft" }, "No model is served.")),
   ].filter(Boolean);
 }

@@ -12,6 +12,7 @@ export const time = (unixMs) => TIME.format(unixMs);
 export const percent = (part, all) => (all > 0 ? `${Math.round((100 * part) / all)} %` : "–");
 export const empty = (...text) => element("p", { class: "empty" }, ...text);
 export const alarm = (text) => element("strong", { class: "alarm" }, text);
+export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const figure = (name, value) => element("div", {}, element("dt", {}, name), element("dd", {}, value));
 export const section = (name, ...content) => element("section", {}, element("h3", {}, name), ...content);
 export const problems = (texts) => texts.length > 0 && element("ul", { class: "problems" }, texts.map((text) => element("li", {}, text)));

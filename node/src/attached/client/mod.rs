@@ -6,6 +6,7 @@ pub(super) mod crash_watch;
 pub(super) mod served_model;
 
 use std::collections::VecDeque;
+use std::error::Error;
 use std::io;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -18,7 +19,10 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use memchr::memmem::Finder;
+use parking_lot::Mutex;
+use rustix::io::Errno;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::attached::config::api_key::EngineKey;
 use crate::attached::config::redaction::Redactor;
@@ -34,6 +38,8 @@ const RANK_HEADER: &str = "x-data-parallel-rank";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for a question about the engine itself.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a lack of file descriptors counts. It spans several probes, since calls on open connections succeed meanwhile.
+const OUT_OF_FILES_MEMORY: Duration = Duration::from_secs(30);
 /// The most bytes of an answer that is not a stream.
 const MAX_ANSWER: usize = 1 << 20;
 /// The longest line of a stream, or answer with embeddings or metrics: the first line of some engines repeats the prompt, which may have a million
@@ -58,6 +64,8 @@ pub(super) struct EngineClient {
     /// The data-parallel rank that is to compute; the engine chooses without one.
     rank: Option<u32>,
     redactor: Redactor,
+    /// When a call of this client or of a clone last failed because the node had no free file descriptor.
+    out_of_files: Arc<Mutex<Option<Instant>>>,
     /// The client's request for which it calls, which learns of each event.
     pub(super) attempt: Option<Arc<Attempt>>,
 }
@@ -68,6 +76,7 @@ impl EngineClient {
             http: HttpClient::plaintext(CONNECT_TIMEOUT)?,
             address,
             redactor: Redactor::new(key.as_ref(), []),
+            out_of_files: Arc::default(),
             attempt: None,
             key,
             admin_key: None,
@@ -103,6 +112,11 @@ impl EngineClient {
         self.model_check.as_ref()?.mismatch().map(ToString::to_string)
     }
 
+    /// Returns whether calls have lately failed before they left the node, for lack of file descriptors.
+    pub(super) fn is_out_of_files(&self) -> bool {
+        self.out_of_files.lock().is_some_and(|failed| failed.elapsed() < OUT_OF_FILES_MEMORY)
+    }
+
     /// Returns the names of the engine's models; none if it has no such list. A busy engine may answer late, so the caller's
     /// deadline or the health check limits the wait.
     pub(super) async fn models(&self) -> Result<Vec<String>, EngineError> {
@@ -122,7 +136,10 @@ impl EngineClient {
     pub(super) async fn is_down(&self, limit: Duration) -> bool {
         let answer = tokio::time::timeout(limit, self.send("/health", None)).await;
         let is_dead = |status: StatusCode| status.is_server_error() && !NO_SUCH_ROUTE.contains(&status);
-        answer.is_ok_and(|answer| answer.map_or(true, |response| is_dead(response.status())))
+        answer.is_ok_and(|answer| match answer {
+            Ok(response) => is_dead(response.status()),
+            Err(error) => error != EngineError::OutOfFiles,
+        })
     }
 
     /// Returns the JSON at a path; `None` if there is none.
@@ -222,10 +239,23 @@ impl EngineClient {
         let request =
             request.map_err(|error| EngineError::Failed(format!("the engine cannot be called: {error}")))?;
         let unanswered = |error: HttpError| {
+            if lacks_descriptors(&*error) {
+                *self.out_of_files.lock() = Some(Instant::now());
+                return EngineError::OutOfFiles;
+            }
+
             EngineError::Failed(format!("the engine does not answer: {}", with_causes(&*error)))
         };
         self.http.send(request).await.map_err(unanswered)
     }
+}
+
+/// Whether the process or its machine could open no further file.
+fn lacks_descriptors(error: &(dyn Error + 'static)) -> bool {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    let mut codes = causes.filter_map(|cause| Errno::from_io_error(cause.downcast_ref::<io::Error>()?));
+
+    codes.any(|code| code == Errno::MFILE || code == Errno::NFILE)
 }
 
 async fn serialize(body: Value) -> Bytes {

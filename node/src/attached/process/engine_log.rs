@@ -7,7 +7,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 
 use crate::attached::config::redaction::Redactor;
-use crate::attached::error::CONTEXT_TOO_LONG;
+use crate::attached::error::EngineExit;
 
 /// How much of the log's end is searched: the tracebacks of dozens of workers.
 const SEARCHED_BYTES: u64 = 1 << 20;
@@ -100,19 +100,37 @@ impl EngineLog {
 
     /// Returns the last error of this run with the next step, or else its last lines. Once the engine has had a request, both may quote
     /// it, so only the type of the error is returned: read-only keys and other tenants see this text.
-    pub(crate) fn explain(&self, has_served: bool) -> String {
+    pub(in crate::attached) fn explain(&self, has_served: bool) -> EngineExit {
         let output = self.read().unwrap_or_default();
+        let error = output.lines().rev().find_map(error_of);
+        let fitting_context = error.and_then(context_limit).filter(|_| !has_served);
+
+        EngineExit {
+            description: self.describe(&output, error, fitting_context, has_served),
+            is_context_too_long: fitting_context.is_some(),
+        }
+    }
+
+    fn describe(
+        &self,
+        output: &str,
+        error: Option<&str>,
+        fitting_context: Option<u32>,
+        has_served: bool,
+    ) -> String {
         let path = self.path.display();
-        let error = match output.lines().rev().find_map(error_of) {
+        let error = match error {
             Some(error) => error,
             None if has_served => return format!("its log {path} has no error; {READ_LOG}"),
-            None => return format!("its log {path} ends with: {}", last_lines(&output)),
+            None => return format!("its log {path} ends with: {}", last_lines(output)),
         };
 
         let lower = error.to_lowercase();
         let advice = ADVICE.iter().find(|(phrases, _)| phrases.iter().any(|phrase| lower.contains(phrase)));
-        let advice = match context_limit(error).filter(|_| !has_served) {
-            Some(tokens) => format!("a context of {tokens} tokens fits: {CONTEXT_TOO_LONG}; "),
+        let advice = match fitting_context {
+            Some(tokens) => format!(
+                "a context of {tokens} tokens fits: set `context` to at most that, or remove the key; "
+            ),
             None => advice.map(|(_, advice)| format!("{advice}; ")).unwrap_or_default(),
         };
         if has_served {
@@ -198,7 +216,7 @@ mod tests {
         writeln!(file, "KeyError: 'of an earlier run'").expect("room");
         let log = EngineLog::begin(path, Redactor::fixture("the-engines-key"));
         writeln!(file, "{output}").expect("room");
-        log.explain(has_served)
+        log.explain(has_served).description
     }
 
     fn after_vllm(cause: &str) -> String {

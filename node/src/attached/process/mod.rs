@@ -31,6 +31,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::attached::config::redaction::Redactor;
+use crate::attached::error::EngineExit;
 use crate::background;
 use container::LabelledContainers;
 use engine_log::EngineLog;
@@ -120,7 +121,7 @@ pub(super) struct EngineProcess {
     folder: EngineFolder,
     pipe: Arc<GuardPipe>,
     /// The cause of the engine's exit; `None` while it runs.
-    ended: watch::Receiver<Option<String>>,
+    ended: watch::Receiver<Option<EngineExit>>,
     start_log: Arc<StartLog>,
     pub(super) guard: Option<i32>,
     log: PathBuf,
@@ -240,6 +241,11 @@ impl EngineProcess {
 
     /// Returns how the engine has ended; `None` while it runs.
     pub(super) fn ended(&self) -> Option<String> {
+        self.exit().map(|exit| exit.description)
+    }
+
+    /// Returns the same with its typed cause.
+    pub(super) fn exit(&self) -> Option<EngineExit> {
         self.ended.borrow().clone()
     }
 }
@@ -262,7 +268,7 @@ struct Supervision {
     child: Option<Child>,
     held: Held,
     stop: CancellationToken,
-    reason: watch::Sender<Option<String>>,
+    reason: watch::Sender<Option<EngineExit>>,
     stopping: Stopping,
 }
 
@@ -280,7 +286,8 @@ impl Supervision {
 
         let how = code.map_or_else(|| "was killed together with its guard".to_owned(), describe_exit);
         let cause = log.explain(self.held.log.start.has_ended());
-        self.reason.send_replace(Some(format!("{how}; {cause}")));
+        let description = format!("{how}; {}", cause.description);
+        self.reason.send_replace(Some(EngineExit { description, ..cause }));
 
         self.stop.cancelled().await;
         let folder = self.folder;

@@ -336,6 +336,10 @@ impl Backend for AttachedReplica {
         self.member.stall_limit
     }
 
+    fn is_out_of_files(&self) -> bool {
+        self.ranks.calls.iter().any(|calls| calls.client.is_out_of_files())
+    }
+
     fn is_external(&self) -> bool {
         self.member.process.is_none()
     }

@@ -110,8 +110,8 @@ impl StartupProbe<'_> {
         let name = self.model.config.name.clone();
         let began = Instant::now();
         loop {
-            if let Some(how) = self.process.and_then(EngineProcess::ended) {
-                return Err(LaunchError::Ended { name, how });
+            if let Some(exit) = self.process.and_then(EngineProcess::exit) {
+                return Err(LaunchError::Ended { name, exit });
             }
 
             *last = match timeout(FIRST_TOKEN_TIMEOUT, self.attempt(calls)).await {

@@ -113,7 +113,9 @@ impl Calls {
         let Some(attempt) = &self.client.attempt else { return status };
 
         let is_down = match error {
-            EngineError::MemberLost => return EngineFault::Unavailable.mark(status),
+            EngineError::MemberLost | EngineError::OutOfFiles => {
+                return EngineFault::Unavailable.mark(status);
+            }
             EngineError::Stopped | EngineError::Stalled => true,
             EngineError::Parked => false,
             EngineError::Failed(_) => Box::pin(self.client.is_down(CHECK_AFTER)).await,

@@ -152,7 +152,7 @@ impl HealthCheck {
 
             let sign = if health.has_advanced(engine.progress(rank)) || matches!(answer, Some(Ok(()))) {
                 EngineSign::Working
-            } else if group.is_some_and(GroupLink::is_out_of_contact) {
+            } else if engine.is_out_of_files() || group.is_some_and(GroupLink::is_out_of_contact) {
                 EngineSign::Unknown
             } else {
                 EngineSign::Failing
@@ -160,6 +160,7 @@ impl HealthCheck {
             health.observe(sign);
 
             match answer {
+                Some(Err(_)) if engine.is_out_of_files() => return Ok(()),
                 Some(Err(error)) if health.timer.has_expired() || engine.is_external() => return Err(error),
                 Some(Err(error)) => {
                     tracing::info!(rank, %error, "a probe has failed; the engine gets another");
@@ -280,6 +281,7 @@ mod tests {
         failing: std::ops::Range<u64>,
         hangs: bool,
         is_external: bool,
+        is_out_of_files: bool,
     }
 
     impl Backend for FlakyEngine {
@@ -289,6 +291,10 @@ mod tests {
                 true => std::future::ready(Err(Status::unavailable("connection closed"))).boxed(),
                 false => std::future::ready(Ok(())).boxed(),
             })
+        }
+
+        fn is_out_of_files(&self) -> bool {
+            self.is_out_of_files
         }
 
         fn is_external(&self) -> bool {
@@ -329,7 +335,13 @@ mod tests {
     }
 
     fn failing(seconds: std::ops::Range<u64>) -> FlakyEngine {
-        FlakyEngine { started: Instant::now(), failing: seconds, hangs: false, is_external: false }
+        FlakyEngine {
+            started: Instant::now(),
+            failing: seconds,
+            hangs: false,
+            is_external: false,
+            is_out_of_files: false,
+        }
     }
 
     /// Checks an engine for ten minutes, and returns the second in which it is stopped.
@@ -356,6 +368,11 @@ mod tests {
     async fn an_engine_is_stopped_once_its_probes_have_failed_or_hung_for_the_stall_limit() {
         assert_eq!(stopped_at(failing(10..600)).await, Some(130));
         assert_eq!(stopped_at(FlakyEngine { hangs: true, ..failing(10..600) }).await, Some(130));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn probes_that_never_leave_the_node_stop_no_engine() {
+        assert_eq!(stopped_at(FlakyEngine { is_out_of_files: true, ..failing(10..600) }).await, None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -112,6 +112,10 @@ impl RunningShard for NodeShard {
         self.member().is_some_and(|member| member.lacks_disk_tier)
     }
 
+    fn is_out_of_files(&self) -> bool {
+        matches!(self, Self::Engine(shard) if shard.engine.is_out_of_files())
+    }
+
     fn measured_context(&self) -> Option<u32> {
         let Self::Engine(shard) = self else { return None };
         shard.attached.as_ref().and_then(|_| shard.context().try_into().ok())

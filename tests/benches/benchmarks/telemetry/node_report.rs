@@ -59,6 +59,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
         awaits_member: false,
         changed_settings: Vec::new(),
         lacks_disk_tier: false,
+        is_out_of_files: false,
         engine_version: String::new(),
         context: None,
         decode: Some(helixflow_proto::v1::DecodeSample {

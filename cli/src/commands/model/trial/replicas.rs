@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use helixflow_client::{Client, ClientError};
-use helixflow_proto::shown::{ShownNode, ShownReplica, ShownStatus};
+use helixflow_proto::shown::{ShownModel, ShownNode, ShownReplica, ShownStatus};
 use helixflow_proto::v1::{ApplyDeploymentsRequest, Deployment, DeploymentStatus, MemoryEstimate};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -47,11 +47,16 @@ pub(super) fn ready<'a>(
     status: &'a ShownStatus,
     served: &'a Served,
 ) -> impl Iterator<Item = (&'a ShownNode, &'a ShownReplica)> {
-    let all = status.nodes.iter().filter(|node| node.health == "live");
-    all.flat_map(|node| node.replicas.iter().map(move |replica| (node, replica))).filter(|(_, replica)| {
-        (&replica.model, &replica.version) == (&served.deployment.name, &served.version)
-            && replica.phase == "ready"
-            && replica.rank.unwrap_or(0) == 0
+    let is_served =
+        |model: &&ShownModel| model.id == served.deployment.name && model.version == served.version;
+    let placed = status.models.iter().filter(is_served).flat_map(|model| &model.replicas);
+
+    placed.filter(|replica| replica.is_ready()).filter_map(|replica| {
+        let head = status.nodes.iter().find(|node| replica.nodes.first() == Some(&node.id))?;
+        let is_own =
+            |report: &&ShownReplica| report.id == replica.id && report.generation == replica.generation;
+
+        Some((head, head.replicas.iter().find(is_own)?))
     })
 }
 

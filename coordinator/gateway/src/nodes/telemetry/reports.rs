@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{NodeId, NodeReport};
+use helixflow_policy::health::Observations;
+use helixflow_policy::routing::TimedReport;
 use helixflow_policy::state::MAX_NODES;
 use tokio::time::Instant;
 
@@ -54,6 +56,25 @@ impl NodeReports {
     /// Returns how long ago a node reported; `None` when it never did.
     pub fn age(&self, node: NodeId, now: Instant) -> Option<Duration> {
         self.get(node).map(|received| now.saturating_duration_since(received.at))
+    }
+
+    /// Returns the latest report of every node, with its age at this time.
+    pub fn timed(&self, now: Instant) -> BTreeMap<NodeId, TimedReport> {
+        let timed = self.iter().map(|(node, received)| {
+            let age = now.saturating_duration_since(received.at);
+            (node, TimedReport { report: Arc::clone(&received.report), age })
+        });
+
+        timed.collect()
+    }
+
+    /// Returns the observations from which the replicas' statuses are derived, given the result of [`Self::timed`].
+    pub const fn observations<'a>(
+        &'a self,
+        timed: &'a BTreeMap<NodeId, TimedReport>,
+        lease: Duration,
+    ) -> Observations<'a> {
+        Observations { reports: timed, unreachable: &self.unreachable, lease }
     }
 
     /// The nodes that report, but whose address nobody can connect to.

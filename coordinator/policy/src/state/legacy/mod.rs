@@ -8,7 +8,9 @@ mod commands;
 mod frozen;
 mod pools;
 mod records;
+mod rollout_checks;
 mod rules;
 
 pub use commands::LegacyCommand;
 pub use records::{LegacyStateV3, LegacyStateV4};
+pub(super) use rollout_checks::CheckRecords;

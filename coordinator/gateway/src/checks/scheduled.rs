@@ -79,9 +79,12 @@ impl Checks {
     ) -> (CheckAttempt, CheckOutcome) {
         let Some(target) = target else { return (attempt, CheckOutcome::Inconclusive) };
 
-        let answer = self.ask(attempt.check, &target, Instant::now() + TIMEOUT).await;
-        let outcome = answer.map_or_else(|error| error.outcome(), |()| CheckOutcome::Passed);
-        tracing::debug!(replica = %attempt.fence.replica, check = %attempt.check, ?outcome, "a check has ended");
+        let answer = self.ask(attempt.check, attempt.question, &target, Instant::now() + TIMEOUT).await;
+        let has_passed = answer.is_ok();
+        tracing::debug!(replica = %attempt.fence.replica, check = %attempt.check, has_passed, "a check has ended");
+
+        let outcome =
+            answer.map_or_else(|error| error.outcome(attempt.decides_version), |()| CheckOutcome::Passed);
 
         (attempt, outcome)
     }
