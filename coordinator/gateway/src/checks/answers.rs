@@ -121,7 +121,7 @@ impl CheckAnswer {
         let names_city = |text: &str| text.to_lowercase().contains(CITY);
         match (self.check, &self.call) {
             (QuickCheck::Chat, _) if names_city(&self.text) => Ok(()),
-            (QuickCheck::Chat, _) => Err(format!("it gave {} instead of Paris", quote(&self.text))),
+            (QuickCheck::Chat, _) => Err(format!("it gave {} as the capital of France", quote(&self.text))),
             _ if self.is_malformed => Err(format!("its call was malformed: {}", quote(&self.text))),
             (_, None) => Err(format!("it wrote {} instead of a call", quote(&self.text))),
             (_, Some((name, arguments))) => {
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(judge(QuickCheck::Chat, vec![text("It is PA"), text("RIS.")]), "");
         assert_eq!(
             judge(QuickCheck::Chat, vec![Kind::Reasoning("Paris".to_owned()), text("!!\n!")]),
-            r#"it gave "!!\n!" instead of Paris"#
+            r#"it gave "!!\n!" as the capital of France"#
         );
 
         let call = |name: &str, arguments: &str| {
