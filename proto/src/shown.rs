@@ -180,7 +180,7 @@ pub struct PlacedReplica {
     pub reason: String,
     /// Whether the replica is out of the routing, because it has failed its checks.
     pub withdrawn: bool,
-    /// Its phase and its conditions; null if the coordinator runs an earlier release.
+    /// The replica's phase and conditions; null if the coordinator runs an earlier release.
     pub status: Option<v1::ReplicaStatus>,
 }
 

@@ -40,13 +40,13 @@ pub enum Condition<'a> {
     GpuDraining(NodeId),
     /// The autoscaler lets it finish its requests, and then removes it.
     ScalingDown,
-    /// Its version fails this check, which the version before has passed.
+    /// The replica's version fails this check, which the version before has passed.
     VersionRejected(QuickCheck),
     /// It has failed a quick check, and has not passed that check since.
     ChecksFailed {
         /// The check and the remedy.
         conviction: Conviction,
-        /// Whether it is out of the routing: during its repair, and while another replica of its model passes the checks.
+        /// Whether the replica is out of the routing: during its repair, and while another replica of its model passes the checks.
         is_withdrawn: bool,
     },
     /// It takes this many times as long for a token as the other replicas of its version.

@@ -23,7 +23,7 @@ pub(super) enum Standing<'a> {
     Stopping,
     /// This coordinator has just started, and has no report of it yet.
     Unknown,
-    /// Its engine works, but takes no requests because of this condition.
+    /// The replica's engine works, but takes no requests because of this condition.
     KeptOut(Condition<'a>),
     /// It has failed, is silent, or starts because of a fault, as this sentence says.
     Broken(String),

@@ -31,7 +31,7 @@ pub(super) struct WatchedReplica {
     pub(super) version: ModelKey,
     pub(super) since: Duration,
     pub(super) convicted_at: Option<Epoch>,
-    /// Whether it gets the regular checks, and not only those for which a rollout waits.
+    /// Whether the replica gets the regular checks, and not only those for which a rollout waits.
     pub(super) is_regular: bool,
     /// Whether other replicas compute its prompts, also those of its checks.
     pub(super) uses_prefill: bool,
@@ -50,7 +50,7 @@ pub(super) struct Streak {
     pub(super) passes: u8,
     /// The failures in a row. During a conviction they add up, so that a replica which fails every second time is decided too.
     pub(super) failures: u8,
-    /// Those of the failures that were repetitions or errors, and not fluent answers.
+    /// The number of those failures that were repetitions or errors, and not fluent answers.
     pub(super) clear_failures: u8,
     /// Whether a pass has ever followed a fluent miss without any remedy.
     pub(super) has_wavered: bool,
